@@ -7,7 +7,7 @@ use clap::FromArgMatches;
 use onemac::cli::{Cli, commands, complete, matches};
 
 fn main() -> ExitCode {
-    complete::answer();
+    complete::handle_request();
     let cli = Cli::from_arg_matches(&matches()).unwrap_or_else(|error| error.exit());
     // Exit quietly, as other tools do, if the reader closes the pipe early (`onemac slices | head`).
     //
@@ -16,12 +16,12 @@ fn main() -> ExitCode {
         let _ = nix::sys::signal::signal(nix::sys::signal::SIGPIPE, nix::sys::signal::SigHandler::SigDfl);
     }
     let Err(failure) = commands::execute(cli.command) else { return ExitCode::SUCCESS };
-    failure.line().into_iter().for_each(say);
+    failure.message().into_iter().for_each(print_error);
     ExitCode::from(failure.code())
 }
 
 /// Prints to standard error, giving up after a second if the write blocks.
-fn say(text: String) {
+fn print_error(text: String) {
     let (said, heard) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         eprintln!("{text}");

@@ -18,7 +18,7 @@ impl Dir {
     fn new() -> Self {
         let dir = Dir(tempfile::tempdir().unwrap());
         dir.write("secret.key", SECRET, 0o600);
-        dir.write("cluster.yaml", &definition(), 0o644);
+        dir.write("cluster.yaml", &config(), 0o644);
         dir
     }
 
@@ -34,7 +34,7 @@ impl Dir {
     }
 }
 
-fn definition() -> String {
+fn config() -> String {
     let host = |i| format!("  - {{ name: ns{i}, gossip: 192.0.2.1{i}:7946, interface: eth0 }}\n");
     let hosts: String = (1..=4).map(host).collect();
     format!("cluster: t\nsecret_file: secret.key\nvips: [192.0.2.53, \"2001:db8::53\"]\nhosts:\n{hosts}")
@@ -44,13 +44,13 @@ fn onemac(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_onemac")).args(args).output().unwrap()
 }
 
-fn good(args: &[&str]) -> String {
+fn run_ok(args: &[&str]) -> String {
     let out = onemac(args);
     assert!(out.status.success(), "{args:?}: {}", String::from_utf8_lossy(&out.stderr));
     String::from_utf8(out.stdout).unwrap()
 }
 
-fn bad(code: i32, args: &[&str]) -> String {
+fn run_err(code: i32, args: &[&str]) -> String {
     let out = onemac(args);
     let message = String::from_utf8(out.stderr).unwrap();
     assert_eq!(out.status.code(), Some(code), "{args:?}: {message}");
@@ -58,21 +58,21 @@ fn bad(code: i32, args: &[&str]) -> String {
 }
 
 fn json(args: &[&str]) -> Value {
-    serde_json::from_str(&good(args)).unwrap()
+    serde_json::from_str(&run_ok(args)).unwrap()
 }
 
 #[test]
 fn check_accepts_valid_config_and_reports_all_errors() {
     let dir = Dir::new();
-    assert!(good(&["check", &dir.file("cluster.yaml")]).contains("cluster t, 4 hosts"));
-    let wrong = dir.write("bad.yaml", &definition().replace("cluster: t", "cluster: T!\nslises: 7"), 0o644);
-    let message = bad(2, &["check", &wrong]);
+    assert!(run_ok(&["check", &dir.file("cluster.yaml")]).contains("cluster t, 4 hosts"));
+    let wrong = dir.write("bad.yaml", &config().replace("cluster: t", "cluster: T!\nslises: 7"), 0o644);
+    let message = run_err(2, &["check", &wrong]);
     // Each line starts with the location, in the format that editors parse.
     for place in ["1:10: ", "2:1: "] {
         assert!(message.lines().any(|line| line.starts_with(&format!("{wrong}:{place}"))), "{message}");
     }
     assert!(message.contains("`slices`"), "the nearest right name: {message}");
-    assert!(bad(2, &["check", &dir.file("none.yaml")]).contains("none.yaml"));
+    assert!(run_err(2, &["check", &dir.file("none.yaml")]).contains("none.yaml"));
 }
 
 /// Checks the example from design.md, which uses every config key.
@@ -89,11 +89,11 @@ fn check_accepts_utf16_and_locates_invalid_bytes() {
     let dir = Dir::new();
     let file = dir.file("cluster.yaml");
     let utf16 =
-        format!("\u{feff}{}", definition()).encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
+        format!("\u{feff}{}", config()).encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
     fs::write(&file, utf16).unwrap();
-    good(&["check", &file]);
-    fs::write(&file, [b"# caf\xe9\n", definition().as_bytes()].concat()).unwrap();
-    assert!(bad(2, &["check", &file]).starts_with(&format!("{file}:1:6: ")));
+    run_ok(&["check", &file]);
+    fs::write(&file, [b"# caf\xe9\n", config().as_bytes()].concat()).unwrap();
+    assert!(run_err(2, &["check", &file]).starts_with(&format!("{file}:1:6: ")));
 }
 
 #[test]
@@ -115,12 +115,12 @@ fn realserver_plan_works_on_any_machine() {
     let dir = Dir::new();
     let backends = "{ method: direct, servers: [{ address: local }, { address: 192.0.2.21 }] }";
     let services = format!("services: [{{ name: mail, ports: [25], backends: {backends} }}]\nhosts:");
-    let file = dir.write("cluster.yaml", &definition().replace("hosts:", &services), 0o644);
+    let file = dir.write("cluster.yaml", &config().replace("hosts:", &services), 0o644);
     let out = onemac(&["realserver", "plan", &file, "--service", "mail"]);
     let (plan, note) = (String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
     assert!(out.status.success() && plan.contains("ip address add 192.0.2.53/32 dev lo"), "{plan}{note}");
     assert!(note.contains("192.0.2.21"), "{note}");
-    bad(2, &["realserver", "plan", &file, "--service", "mail", "--server", "192.0.2.99"]);
+    run_err(2, &["realserver", "plan", &file, "--service", "mail", "--server", "192.0.2.99"]);
 }
 
 #[test]
@@ -128,12 +128,12 @@ fn unsupported_setting_is_rejected_by_name() {
     let dir = Dir::new();
     let file = dir.write(
         "m.yaml",
-        &definition().replace("hosts:", "services: [{ name: default, mode: off }]\nhosts:"),
+        &config().replace("hosts:", "services: [{ name: default, mode: off }]\nhosts:"),
         0o644,
     );
     let plan = vec!["plan", &file, "--host", "ns1"];
     for args in [vec!["check", &file], plan, vec!["run", "--config", &file, "--host", "ns1"]] {
-        assert!(bad(2, &args).contains("`mode`: `default` also answers"));
+        assert!(run_err(2, &args).contains("`mode`: `default` also answers"));
     }
 }
 
@@ -175,11 +175,11 @@ fn owner_agrees_with_the_plan() {
         "as a log of a server for both families has it"
     );
     assert_eq!(owner("fe80::1%eth0"), owner("fe80::1"), "as ip and ping have it");
-    assert!(bad(2, &["owner", "192.0.2.1:53", "--config", &file]).contains("without a port"));
-    assert!(bad(2, &["owner", "192.0.2.1", "--config", &file, "--service", "web"]).contains("default"));
-    assert!(bad(2, &["owner", "not-an-address", "--config", &file]).contains("not-an-address"));
-    assert!(bad(2, &["owner", "192.0.2.1", "--config", &file, "--alive", "ns9"]).contains("ns1, ns2"));
-    good(&["owner", "192.0.2.1", "--config", &file, "--alive", "ns1, ns2"]);
+    assert!(run_err(2, &["owner", "192.0.2.1:53", "--config", &file]).contains("without a port"));
+    assert!(run_err(2, &["owner", "192.0.2.1", "--config", &file, "--service", "web"]).contains("default"));
+    assert!(run_err(2, &["owner", "not-an-address", "--config", &file]).contains("not-an-address"));
+    assert!(run_err(2, &["owner", "192.0.2.1", "--config", &file, "--alive", "ns9"]).contains("ns1, ns2"));
+    run_ok(&["owner", "192.0.2.1", "--config", &file, "--alive", "ns1, ns2"]);
 }
 
 #[test]
@@ -189,47 +189,49 @@ fn plan_warns_but_succeeds_without_secret() {
     let out = onemac(&["plan", &dir.file("cluster.yaml"), "--host", "ns1"]);
     assert!(out.status.success());
     assert!(String::from_utf8_lossy(&out.stderr).contains("onemac keygen"));
-    assert!(bad(2, &["owner", "192.0.2.1", "--config", &dir.file("cluster.yaml")]).contains("secret.key"));
+    assert!(
+        run_err(2, &["owner", "192.0.2.1", "--config", &dir.file("cluster.yaml")]).contains("secret.key")
+    );
 }
 
 #[test]
 fn rejects_secret_readable_by_others() {
     let dir = Dir::new();
     dir.write("secret.key", SECRET, 0o640);
-    let message = bad(2, &["run", "--config", &dir.file("cluster.yaml"), "--host", "ns1"]);
+    let message = run_err(2, &["run", "--config", &dir.file("cluster.yaml"), "--host", "ns1"]);
     assert!(message.contains("chmod 600") && message.contains("0640"), "{message}");
     let checked = onemac(&["check", &dir.file("cluster.yaml")]);
     assert!(checked.status.success() && String::from_utf8_lossy(&checked.stderr).contains("chmod 600"));
     dir.write("secret.key", "too short", 0o600);
-    let message = bad(2, &["run", "--config", &dir.file("cluster.yaml"), "--host", "ns1"]);
+    let message = run_err(2, &["run", "--config", &dir.file("cluster.yaml"), "--host", "ns1"]);
     assert!(message.contains("64 hex digits"), "{message}");
 }
 
 #[test]
 fn keygen_writes_private_file_and_never_overwrites() {
     let dir = Dir::new();
-    let printed = good(&["keygen"]);
+    let printed = run_ok(&["keygen"]);
     assert_eq!(printed.trim().len(), 64);
-    assert_ne!(printed, good(&["keygen"]));
+    assert_ne!(printed, run_ok(&["keygen"]));
     let file = dir.file("new.key");
-    good(&["keygen", &file]);
+    run_ok(&["keygen", &file]);
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let before = fs::read(&file).unwrap();
-    assert!(bad(1, &["keygen", &file]).contains("not overwritten"));
+    assert!(run_err(1, &["keygen", &file]).contains("not overwritten"));
     assert_eq!(fs::read(&file).unwrap(), before);
     // Test the secret rotation commands.
     let one = fs::read_to_string(&file).unwrap();
-    assert!(bad(1, &["keygen", "--drop", &file]).contains("one secret"));
-    assert!(good(&["keygen", "--add", &file]).contains("onemac reload"));
+    assert!(run_err(1, &["keygen", "--drop", &file]).contains("one secret"));
+    assert!(run_ok(&["keygen", "--add", &file]).contains("onemac reload"));
     let two = fs::read_to_string(&file).unwrap();
     assert!(two.ends_with(&one) && two.contains("\nseed "), "{two}");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-    assert!(bad(1, &["keygen", "--add", &file]).contains("already contains two secrets"));
-    assert!(good(&["keygen", "--drop", &file]).contains("onemac reload"));
+    assert!(run_err(1, &["keygen", "--add", &file]).contains("already contains two secrets"));
+    assert!(run_ok(&["keygen", "--drop", &file]).contains("onemac reload"));
     let after = fs::read_to_string(&file).unwrap();
     assert!(!after.contains(one.trim()) && after.contains("\nseed "), "{after}");
-    bad(2, &["keygen", "--add", &file, "--drop", &file]);
-    bad(2, &["keygen", &file, "--add", &file]);
+    run_err(2, &["keygen", "--add", &file, "--drop", &file]);
+    run_err(2, &["keygen", &file, "--add", &file]);
 }
 
 #[test]
@@ -240,7 +242,7 @@ fn queries_exit_with_code_3_without_agent() {
         [&["status"][..], &["status", "--json"], &["slices"], &["owner", "192.0.2.1"], &["doctor"], &["top"]]
     {
         let args = [question, &["--run-dir", &run_dir]].concat();
-        assert!(bad(3, &args).contains("no agent"), "{args:?}");
+        assert!(run_err(3, &args).contains("no agent"), "{args:?}");
     }
 }
 
@@ -251,24 +253,24 @@ fn reports_error_when_agent_closes_connection() {
     let socket = UnixListener::bind(dir.file("control.sock")).unwrap();
     std::thread::spawn(move || socket.incoming().for_each(drop));
     for _ in 0..100 {
-        let said = bad(1, &["status", "--run-dir", &dir.file("")]);
+        let said = run_err(1, &["status", "--run-dir", &dir.file("")]);
         assert!(said.contains("the connection to the agent was lost"), "{said}");
     }
 }
 
 #[test]
 fn explain_lists_and_explains_every_code() {
-    let list = good(&["explain"]);
+    let list = run_ok(&["explain"]);
     let codes: Vec<&str> =
         list.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
     assert!(codes.contains(&"gateway-unreachable") && codes.len() > 50, "{list}");
     for code in codes {
-        let text = good(&["explain", code]);
+        let text = run_ok(&["explain", code]);
         assert!(text.starts_with(&format!("{code}: ")) && text.contains("\nWhat to do: "), "{text}");
     }
-    assert_eq!(good(&["explain", "[host-down]"]), good(&["explain", "host-down"]));
-    assert!(bad(2, &["explain", "gateway"]).contains("gateway-unreachable"));
-    assert!(bad(2, &["explain", "no-such-code"]).contains("`onemac explain`"));
+    assert_eq!(run_ok(&["explain", "[host-down]"]), run_ok(&["explain", "host-down"]));
+    assert!(run_err(2, &["explain", "gateway"]).contains("gateway-unreachable"));
+    assert!(run_err(2, &["explain", "no-such-code"]).contains("`onemac explain`"));
     assert!(complete(&["explain", "host-d"]).contains("host-down"));
 }
 
@@ -281,10 +283,10 @@ fn schema_describes_the_config_keys() {
 #[test]
 fn invalid_usage_exits_with_code_2() {
     for args in [&["sttus"][..], &["plan"], &["owner", "192.0.2.1", "--alive", "ns1"], &[]] {
-        bad(2, args);
+        run_err(2, args);
     }
     let dir = Dir::new();
-    assert!(bad(2, &["plan", &dir.file("cluster.yaml"), "--host", "ns9"]).contains("ns1, ns2, ns3, ns4"));
+    assert!(run_err(2, &["plan", &dir.file("cluster.yaml"), "--host", "ns9"]).contains("ns1, ns2, ns3, ns4"));
 }
 
 #[test]
@@ -292,14 +294,14 @@ fn import_produces_valid_config_and_reports_omissions() {
     let dir = Dir::new();
     let table = "-A -t 192.0.2.80:80 -s rr\n-a -t 192.0.2.80:80 -r 10.0.0.1:80 -g -w 1\n";
     let whole = dir.write("whole.rules", table, 0o644);
-    let definition = dir.write("whole.yaml", &good(&["import", "ipvsadm", &whole]), 0o644);
-    assert!(good(&["check", &definition]).contains("1 VIP,"));
+    let config = dir.write("whole.yaml", &run_ok(&["import", "ipvsadm", &whole]), 0o644);
+    assert!(run_ok(&["check", &config]).contains("1 VIP,"));
     let part = dir.write("part.rules", &format!("{table}--set 900 120 300\n"), 0o644);
     let out = onemac(&["import", "ipvsadm", &part]);
-    assert_eq!((out.status.code(), out.stdout), (Some(1), fs::read(&definition).unwrap()));
+    assert_eq!((out.status.code(), out.stdout), (Some(1), fs::read(&config).unwrap()));
     assert!(String::from_utf8_lossy(&out.stderr).contains("part.rules:3: the timeouts"));
-    assert!(bad(2, &["import", "keepalived", &part]).contains("part.rules:"));
-    assert!(bad(2, &["import", "ipvsadm", &dir.file("none")]).contains("none"));
+    assert!(run_err(2, &["import", "keepalived", &part]).contains("part.rules:"));
+    assert!(run_err(2, &["import", "ipvsadm", &dir.file("none")]).contains("none"));
 }
 
 /// Returns the shell completions for these words, where the last word is the one being typed.
@@ -314,18 +316,18 @@ fn complete(words: &[&str]) -> String {
 #[test]
 fn completions_offer_hosts_and_services() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/first.yaml").display().to_string();
-    let definition = fs::read_to_string(&file).unwrap();
+    let config = fs::read_to_string(&file).unwrap();
     let hosts = complete(&["plan", &file, "--host", ""]);
-    assert!(hosts.lines().count() >= 2 && hosts.lines().all(|name| definition.contains(name)), "{hosts}");
+    assert!(hosts.lines().count() >= 2 && hosts.lines().all(|name| config.contains(name)), "{hosts}");
     let services = complete(&["owner", "192.0.2.1", "--config", &file, "--service", ""]);
-    assert!(!services.is_empty() && services.lines().all(|name| definition.contains(name)), "{services}");
-    assert!(good(&["completions", "bash"]).contains("ONEMAC_COMPLETE"));
+    assert!(!services.is_empty() && services.lines().all(|name| config.contains(name)), "{services}");
+    assert!(run_ok(&["completions", "bash"]).contains("ONEMAC_COMPLETE"));
 }
 
 #[test]
 fn help_manual_and_completions_cover_every_command() {
-    let help = good(&["--help"]);
-    let manual = good(&["man"]);
+    let help = run_ok(&["--help"]);
+    let manual = run_ok(&["man"]);
     let offered = complete(&[""]);
     let listed =
         help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
@@ -335,23 +337,23 @@ fn help_manual_and_completions_cover_every_command() {
     let commands: Vec<String> = listed.filter_map(of).filter(|command| command != "help").collect();
     assert!(commands.len() > 15, "{help}");
     let pages = Dir::new();
-    good(&["man", "--to", &pages.0.path().display().to_string()]);
+    run_ok(&["man", "--to", &pages.0.path().display().to_string()]);
     for command in &commands {
         for (name, text) in [("manual", &manual), ("completions", &offered)] {
             assert!(text.contains(command.as_str()), "{name} does not know {command}");
         }
-        good(&[command, "--help"]);
-        let page = good(&["man", command]);
+        run_ok(&[command, "--help"]);
+        let page = run_ok(&["man", command]);
         assert!(page.contains(&format!("onemac {command}")), "{page}");
         assert_eq!(page, fs::read_to_string(pages.0.path().join(format!("onemac-{command}.8"))).unwrap());
     }
     assert_eq!(manual, fs::read_to_string(pages.0.path().join("onemac.8")).unwrap());
     for (command, words) in [("backend", "add"), ("realserver", "plan"), ("import", "keepalived")] {
         let page = fs::read_to_string(pages.0.path().join(format!("onemac-{command}-{words}.8"))).unwrap();
-        assert_eq!(page, good(&["man", command, words]));
+        assert_eq!(page, run_ok(&["man", command, words]));
     }
-    bad(2, &["man", "drian"]);
-    bad(2, &["man", "backend", "ad"]);
+    run_err(2, &["man", "drian"]);
+    run_err(2, &["man", "backend", "ad"]);
     assert!(help.contains("Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 no agent"));
 }
 
@@ -369,13 +371,13 @@ fn examples_can_be_planned_unless_unsupported() {
         let file = file.display().to_string();
         let names = json(&["plan", &file, "--host", &first_host(&file), "--json"])["alive"].clone();
         for host in names.as_array().unwrap() {
-            good(&["plan", &file, "--host", host.as_str().unwrap()]);
+            run_ok(&["plan", &file, "--host", host.as_str().unwrap()]);
         }
     }
     for file in yaml(&examples.join("later")) {
         let file = file.display().to_string();
-        bad(2, &["check", &file]);
-        bad(2, &["plan", &file, "--host", &first_host(&file)]);
+        run_err(2, &["check", &file]);
+        run_err(2, &["plan", &file, "--host", &first_host(&file)]);
     }
 }
 

@@ -13,7 +13,7 @@ use onemac_core::time::Time;
 use onemac_decisions::exchange::Via;
 use onemac_decisions::frames::Frames;
 
-use self::conversation::{Host, conversation, definitions, secrets};
+use self::conversation::{Host, conversation, configs, secrets};
 use crate::gossip::auth::{Authenticator, Kind};
 use crate::gossip::peer_message::PeerMessage;
 use crate::gossip::probe::Probe;
@@ -71,7 +71,7 @@ pub fn checkpoint(data: &[u8]) {
         incarnation: 5000,
         lease_until: Some(Time::from_millis(4500)),
         checkpoint: Some(checkpoint),
-        ..definitions("a").start()
+        ..configs("a").start()
     };
     let now = Time::from_millis(4000);
     let mut host = Host::with(Node::start(start, now), "a", 1, now);

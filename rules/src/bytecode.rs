@@ -55,11 +55,11 @@ const ETH_P_IPV6: u16 = 0x86dd;
 const ARPHRD_ETHER: u16 = 1;
 
 /// Bitmask for conntrack label 110, one of the 128 labels that a connection can have.
-const BEGUN_HERE: [u8; 16] = (1u128 << 110).to_ne_bytes();
+const LOCAL_ORIGIN_LABEL: [u8; 16] = (1u128 << 110).to_ne_bytes();
 
 /// The protocol match that must precede loading a header field.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Needs {
+enum Dependency {
     Ethernet,
     Ethertype(u16),
     /// An IP protocol within frames of this ethertype, or of any ethertype if `None`.
@@ -69,7 +69,7 @@ enum Needs {
 }
 
 /// Facts about the packet that the rule has already tested.
-struct Known {
+struct MatchedProtocols {
     family: Family,
     ethernet: bool,
     ethertype: Option<u16>,
@@ -79,7 +79,7 @@ struct Known {
 impl Rule {
     /// Returns the expressions that the kernel executes for this rule.
     pub(crate) fn bytecode(&self, family: Family) -> Vec<Bytecode> {
-        let mut known = Known { family, ethernet: false, ethertype: None, protocol: None };
+        let mut known = MatchedProtocols { family, ethernet: false, ethertype: None, protocol: None };
         let mut code = Vec::new();
         for statement in &self.statements {
             statement.lower(&mut known, &mut code);
@@ -89,7 +89,7 @@ impl Rule {
 }
 
 impl Statement {
-    fn lower(&self, known: &mut Known, code: &mut Vec<Bytecode>) {
+    fn lower(&self, known: &mut MatchedProtocols, code: &mut Vec<Bytecode>) {
         match self {
             Self::Compare(left, op, right) => {
                 left.lower(known, code);
@@ -108,19 +108,19 @@ impl Statement {
             }
             Self::Add(set, key) => {
                 key.lower(known, code);
-                code.push(remember(libc::NFT_DYNSET_OP_ADD, set));
+                code.push(dynset(libc::NFT_DYNSET_OP_ADD, set));
             }
             Self::Update(set, key) => {
                 key.lower(known, code);
-                code.push(remember(libc::NFT_DYNSET_OP_UPDATE, set));
+                code.push(dynset(libc::NFT_DYNSET_OP_UPDATE, set));
             }
-            Self::Keep(map, key, number, time) => {
+            Self::UpdateMap(map, key, number, time) => {
                 key.lower(known, code);
-                code.extend(keep(libc::NFT_DYNSET_OP_UPDATE, map, *number, *time));
+                code.extend(dynset_with_data(libc::NFT_DYNSET_OP_UPDATE, map, *number, *time));
             }
-            Self::Forget(map, key, number) => {
+            Self::DeleteFromMap(map, key, number) => {
                 key.lower(known, code);
-                code.extend(keep(NFT_DYNSET_OP_DELETE, map, *number, None));
+                code.extend(dynset_with_data(NFT_DYNSET_OP_DELETE, map, *number, None));
             }
             Self::SetMac(field, mac) => {
                 let (bytes, needs) = field.place();
@@ -141,7 +141,7 @@ impl Statement {
                 code.push(code_of_map);
                 code.push(store(bytes));
             }
-            Self::SetSentToHost => {
+            Self::SetPacketTypeHost => {
                 code.push(immediate(Bytes(vec![PACKET_HOST])));
                 code.push(set_meta(libc::NFT_META_PKTTYPE));
             }
@@ -157,27 +157,27 @@ impl Statement {
                 expr.lower(known, code);
                 code.push(set_meta(libc::NFT_META_MARK));
             }
-            Self::SetMarkBy(key, map) => {
+            Self::SetMarkFromMap(key, map) => {
                 key.lower(known, code);
                 let mut code_of_map = lookup(map);
                 code_of_map.attributes.push((sys::NFTNL_EXPR_LOOKUP_DREG, U32(REG)));
                 code.push(code_of_map);
                 code.push(set_meta(libc::NFT_META_MARK));
             }
-            Self::TcpOpening | Self::NoTcpOpening => {
-                known.require(Needs::Protocol(None, IPPROTO_TCP), code);
+            Self::TcpSyn | Self::TcpNotSyn => {
+                known.require(Dependency::Protocol(None, IPPROTO_TCP), code);
                 code.push(load(RawField { base: Base::Transport, offset: 13, len: 1 }, REG));
                 code.push(mask(REG, &[TCP_FIN | TCP_SYN | TCP_RST | TCP_ACK]));
-                let op = if *self == Self::TcpOpening { Op::Eq } else { Op::Ne };
+                let op = if *self == Self::TcpSyn { Op::Eq } else { Op::Ne };
                 code.push(compare(op, vec![TCP_SYN]));
             }
-            Self::TcpClosing => {
-                known.require(Needs::Protocol(None, IPPROTO_TCP), code);
+            Self::TcpFinOrRst => {
+                known.require(Dependency::Protocol(None, IPPROTO_TCP), code);
                 code.push(load(RawField { base: Base::Transport, offset: 13, len: 1 }, REG));
                 code.push(mask(REG, &[TCP_FIN | TCP_RST]));
                 code.push(compare(Op::Ne, vec![0]));
             }
-            Self::Known => {
+            Self::CtEstablished => {
                 code.push(conntrack(libc::NFT_CT_STATE));
                 code.push(mask(REG, &(CT_ESTABLISHED | CT_RELATED).to_ne_bytes()));
                 code.push(compare(Op::Ne, vec![0; 4]));
@@ -188,12 +188,12 @@ impl Statement {
                 code.push(mask(REG, &bit.to_ne_bytes()));
                 code.push(compare(Op::Ne, vec![0; 4]));
             }
-            Self::Answering => {
+            Self::CtReply => {
                 code.push(conntrack(libc::NFT_CT_DIRECTION));
                 code.push(compare(Op::Eq, vec![CT_DIRECTION_REPLY]));
             }
-            Self::BeginHere => {
-                code.push(immediate(Bytes(BEGUN_HERE.to_vec())));
+            Self::SetLocalOrigin => {
+                code.push(immediate(Bytes(LOCAL_ORIGIN_LABEL.to_vec())));
                 code.push(Bytecode {
                     name: c"ct",
                     attributes: vec![
@@ -202,10 +202,10 @@ impl Statement {
                     ],
                 });
             }
-            Self::BegunHere => {
+            Self::HasLocalOrigin => {
                 code.push(conntrack(libc::NFT_CT_LABELS));
-                code.push(mask(REG, &BEGUN_HERE));
-                code.push(compare(Op::Ne, vec![0; BEGUN_HERE.len()]));
+                code.push(mask(REG, &LOCAL_ORIGIN_LABEL));
+                code.push(compare(Op::Ne, vec![0; LOCAL_ORIGIN_LABEL.len()]));
             }
             Self::Translate(address, port) => code.extend(translate(NFT_NAT_DNAT, Some(*address), *port)),
             Self::TranslatePort(port) => code.extend(translate(NFT_NAT_DNAT, None, Some(*port))),
@@ -214,9 +214,9 @@ impl Statement {
             }
             Self::Masquerade => code.push(Bytecode { name: c"masq", attributes: Vec::new() }),
             Self::NoTrack => code.push(Bytecode { name: c"notrack", attributes: Vec::new() }),
-            Self::ForwardBack => code.extend([meta(libc::NFT_META_IIF), forward()]),
+            Self::ForwardToIngress => code.extend([meta(libc::NFT_META_IIF), forward()]),
             Self::ForwardTo(index) => code.extend([constant(*index), forward()]),
-            Self::CopyBack => {
+            Self::DuplicateToIngress => {
                 code.push(meta(libc::NFT_META_IIF));
                 code.push(Bytecode {
                     name: c"dup",
@@ -263,7 +263,7 @@ impl Verdict {
 }
 
 impl Expr {
-    fn lower(self, known: &mut Known, code: &mut Vec<Bytecode>) {
+    fn lower(self, known: &mut MatchedProtocols, code: &mut Vec<Bytecode>) {
         match self {
             Self::Field(field) => {
                 let (bytes, needs) = field.place();
@@ -275,7 +275,7 @@ impl Expr {
                 known.require(needs, code);
                 known.require(needs_too, code);
                 code.push(load(first, REG));
-                code.push(load(second, behind(REG, first)));
+                code.push(load(second, next_register(REG, first)));
             }
             Self::Raw(bytes) => code.push(load(bytes, REG)),
             Self::Bits(bytes, bits) => {
@@ -288,9 +288,9 @@ impl Expr {
             }
             Self::RawPair(first, second) => {
                 code.push(load(first, REG));
-                code.push(load(second, behind(REG, first)));
+                code.push(load(second, next_register(REG, first)));
             }
-            Self::ProtocolPort | Self::ProtocolFromPort => {
+            Self::ProtocolPort | Self::ProtocolSourcePort => {
                 let port = if self == Self::ProtocolPort { DPORT } else { SPORT };
                 code.push(meta(libc::NFT_META_L4PROTO));
                 code.push(load(port, REG_SECOND));
@@ -305,21 +305,21 @@ impl Expr {
                     Part::Raw(raw) => raw,
                 };
                 let len = match of {
-                    Hashed::One(bytes) => {
+                    HashInput::One(bytes) => {
                         let bytes = place(bytes, code);
                         code.push(load(bytes, REG_HASHED));
                         bytes.len
                     }
-                    Hashed::Masked(bytes) => {
+                    HashInput::Masked(bytes) => {
                         let bytes = place(bytes, code);
                         code.push(load(bytes, REG_HASHED));
                         code.push(mask(REG_HASHED, &[0xff, 0xff, 0xff, 0]));
                         bytes.len
                     }
-                    Hashed::Both(first, second) => {
+                    HashInput::Both(first, second) => {
                         let (first, second) = (place(first, code), place(second, code));
                         code.push(load(first, REG_HASHED));
-                        code.push(load(second, behind(REG_HASHED, first)));
+                        code.push(load(second, next_register(REG_HASHED, first)));
                         first.len.next_multiple_of(4) + second.len.next_multiple_of(4)
                     }
                 };
@@ -335,24 +335,24 @@ impl Expr {
                     ],
                 });
             }
-            Self::InputDevice => code.push(meta(libc::NFT_META_IIF)),
+            Self::InputInterface => code.push(meta(libc::NFT_META_IIF)),
             Self::InputName => code.push(meta(libc::NFT_META_IIFNAME)),
             Self::OutputName => code.push(meta(libc::NFT_META_OIFNAME)),
             Self::Priority => code.push(meta(libc::NFT_META_PRIORITY)),
-            Self::RoutedBack => code.push(routed_back()),
+            Self::ReversePath => code.push(reverse_path_check()),
             Self::L4Proto => code.push(meta(libc::NFT_META_L4PROTO)),
             Self::PacketType => code.push(meta(libc::NFT_META_PKTTYPE)),
             Self::Mark => code.push(meta(libc::NFT_META_MARK)),
             Self::SocketGroup => code.push(meta(libc::NFT_META_SKGID)),
             Self::Protocol => code.push(meta(libc::NFT_META_PROTOCOL)),
             Self::Ip4Fragment | Self::Ip4FragmentOffset => {
-                known.require(Needs::Ethertype(ETH_P_IP), code);
+                known.require(Dependency::Ethertype(ETH_P_IP), code);
                 code.push(load(RawField { base: Base::Network, offset: 6, len: 2 }, REG));
                 let bits: u16 = if self == Self::Ip4Fragment { 0x3fff } else { 0x1fff };
                 code.push(mask(REG, &bits.to_be_bytes()));
             }
             Self::Ip6Fragment => {
-                known.require(Needs::Ethertype(ETH_P_IPV6), code);
+                known.require(Dependency::Ethertype(ETH_P_IPV6), code);
                 code.push(fragment_header_present());
             }
             Self::TimeBits(bits) => {
@@ -400,20 +400,20 @@ const IPS_DST_NAT: u32 = 1 << 5;
 /// From linux/netfilter/nf_tables.h. The libc crate does not define it.
 const NFT_DYNSET_OP_DELETE: i32 = 2;
 
-impl Known {
+impl MatchedProtocols {
     /// Adds the protocol matches that a field depends on, once per rule. Without them, the same bytes could belong to
     /// another protocol.
-    fn require(&mut self, needs: Needs, code: &mut Vec<Bytecode>) {
+    fn require(&mut self, needs: Dependency, code: &mut Vec<Bytecode>) {
         match needs {
-            Needs::Ethernet if !self.ethernet => {
+            Dependency::Ethernet if !self.ethernet => {
                 self.ethernet = true;
                 code.push(meta(libc::NFT_META_IIFTYPE));
                 code.push(compare(Op::Eq, ARPHRD_ETHER.to_ne_bytes().to_vec()));
             }
-            Needs::Ethernet | Needs::Nothing => {}
+            Dependency::Ethernet | Dependency::Nothing => {}
             // ARP tables see only ARP packets.
-            Needs::Ethertype(_) if self.family == Family::Arp => {}
-            Needs::Ethertype(ethertype) if self.ethertype != Some(ethertype) => {
+            Dependency::Ethertype(_) if self.family == Family::Arp => {}
+            Dependency::Ethertype(ethertype) if self.ethertype != Some(ethertype) => {
                 self.ethertype = Some(ethertype);
                 let (key, value) = match self.family {
                     Family::Netdev => (libc::NFT_META_PROTOCOL, ethertype.to_be_bytes().to_vec()),
@@ -422,10 +422,10 @@ impl Known {
                 code.push(meta(key));
                 code.push(compare(Op::Eq, value));
             }
-            Needs::Ethertype(_) => {}
-            Needs::Protocol(ethertype, protocol) => {
+            Dependency::Ethertype(_) => {}
+            Dependency::Protocol(ethertype, protocol) => {
                 if let Some(ethertype) = ethertype {
-                    self.require(Needs::Ethertype(ethertype), code);
+                    self.require(Dependency::Ethertype(ethertype), code);
                 }
                 if self.protocol != Some(protocol) {
                     self.protocol = Some(protocol);
@@ -453,30 +453,30 @@ fn nfproto(ethertype: u16) -> u8 {
 
 impl Field {
     /// Returns the location of the field and the match that must precede loading it.
-    fn place(self) -> (RawField, Needs) {
+    fn place(self) -> (RawField, Dependency) {
         use Base::{Link, Network, Transport};
         let (base, offset, len, needs) = match self {
-            Self::EtherDaddr => (Link, 0, 6, Needs::Ethernet),
-            Self::EtherSaddr => (Link, 6, 6, Needs::Ethernet),
-            Self::IpLength => (Network, 2, 2, Needs::Ethertype(ETH_P_IP)),
-            Self::IpProtocol => (Network, 9, 1, Needs::Ethertype(ETH_P_IP)),
-            Self::IpSaddr => (Network, 12, 4, Needs::Ethertype(ETH_P_IP)),
-            Self::IpDaddr => (Network, 16, 4, Needs::Ethertype(ETH_P_IP)),
-            Self::Ip6Saddr => (Network, 8, 16, Needs::Ethertype(ETH_P_IPV6)),
-            Self::Ip6Daddr => (Network, 24, 16, Needs::Ethertype(ETH_P_IPV6)),
-            Self::Ip6Length => (Network, 4, 2, Needs::Ethertype(ETH_P_IPV6)),
-            Self::Ip6NextHeader => (Network, 6, 1, Needs::Ethertype(ETH_P_IPV6)),
-            Self::ArpSaddrEther => (Network, 8, 6, Needs::Ethertype(ETH_P_ARP)),
-            Self::ArpSaddrIp => (Network, 14, 4, Needs::Ethertype(ETH_P_ARP)),
-            Self::ArpDaddrIp => (Network, 24, 4, Needs::Ethertype(ETH_P_ARP)),
-            Self::IcmpType => (Transport, 0, 1, Needs::Protocol(Some(ETH_P_IP), 1)),
-            Self::Icmpv6Type => (Transport, 0, 1, Needs::Protocol(Some(ETH_P_IPV6), 58)),
-            Self::ThSport => (Transport, 0, 2, Needs::Nothing),
-            Self::ThDport => (Transport, 2, 2, Needs::Nothing),
-            Self::TcpSport => (Transport, 0, 2, Needs::Protocol(None, IPPROTO_TCP)),
-            Self::TcpDport => (Transport, 2, 2, Needs::Protocol(None, IPPROTO_TCP)),
-            Self::UdpSport => (Transport, 0, 2, Needs::Protocol(None, IPPROTO_UDP)),
-            Self::UdpDport => (Transport, 2, 2, Needs::Protocol(None, IPPROTO_UDP)),
+            Self::EtherDaddr => (Link, 0, 6, Dependency::Ethernet),
+            Self::EtherSaddr => (Link, 6, 6, Dependency::Ethernet),
+            Self::IpLength => (Network, 2, 2, Dependency::Ethertype(ETH_P_IP)),
+            Self::IpProtocol => (Network, 9, 1, Dependency::Ethertype(ETH_P_IP)),
+            Self::IpSaddr => (Network, 12, 4, Dependency::Ethertype(ETH_P_IP)),
+            Self::IpDaddr => (Network, 16, 4, Dependency::Ethertype(ETH_P_IP)),
+            Self::Ip6Saddr => (Network, 8, 16, Dependency::Ethertype(ETH_P_IPV6)),
+            Self::Ip6Daddr => (Network, 24, 16, Dependency::Ethertype(ETH_P_IPV6)),
+            Self::Ip6Length => (Network, 4, 2, Dependency::Ethertype(ETH_P_IPV6)),
+            Self::Ip6NextHeader => (Network, 6, 1, Dependency::Ethertype(ETH_P_IPV6)),
+            Self::ArpSaddrEther => (Network, 8, 6, Dependency::Ethertype(ETH_P_ARP)),
+            Self::ArpSaddrIp => (Network, 14, 4, Dependency::Ethertype(ETH_P_ARP)),
+            Self::ArpDaddrIp => (Network, 24, 4, Dependency::Ethertype(ETH_P_ARP)),
+            Self::IcmpType => (Transport, 0, 1, Dependency::Protocol(Some(ETH_P_IP), 1)),
+            Self::Icmpv6Type => (Transport, 0, 1, Dependency::Protocol(Some(ETH_P_IPV6), 58)),
+            Self::ThSport => (Transport, 0, 2, Dependency::Nothing),
+            Self::ThDport => (Transport, 2, 2, Dependency::Nothing),
+            Self::TcpSport => (Transport, 0, 2, Dependency::Protocol(None, IPPROTO_TCP)),
+            Self::TcpDport => (Transport, 2, 2, Dependency::Protocol(None, IPPROTO_TCP)),
+            Self::UdpSport => (Transport, 0, 2, Dependency::Protocol(None, IPPROTO_UDP)),
+            Self::UdpDport => (Transport, 2, 2, Dependency::Protocol(None, IPPROTO_UDP)),
         };
         (RawField { base, offset, len }, needs)
     }

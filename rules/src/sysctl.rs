@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use crate::wanted::{Gateway, Wanted};
+use crate::desired::{DesiredState, Gateway};
 
 /// A required sysctl setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +42,13 @@ impl Sysctl {
 /// order in which they must be applied.
 ///
 /// `tracked` is true if any service uses connection tracking.
-pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tracked: bool) -> Vec<Sysctl> {
+pub fn for_interfaces(
+    device: &str,
+    shared_device: &str,
+    has_v4: bool,
+    has_v6: bool,
+    tracked: bool,
+) -> Vec<Sysctl> {
     let mut table = Vec::new();
     if tracked {
         let of_conntrack = |name: &str, value, accepted, reason| Sysctl {
@@ -182,35 +188,41 @@ pub fn wanted(device: &str, shared_device: &str, has_v4: bool, has_v6: bool, tra
     table
 }
 
-/// Returns all settings for a [`Wanted`] except [`forwarding`], because only the host knows which interfaces lead to
+/// Returns all settings for a [`DesiredState`] except [`forwarding`], because only the host knows which interfaces lead to
 /// real servers. If `takes_v6` is false, the macvlan interface will have no IPv6 address.
-pub fn of(what: &Wanted, takes_v6: bool) -> Vec<Sysctl> {
+pub fn required_for(what: &DesiredState, takes_v6: bool) -> Vec<Sysctl> {
     let has = |addresses: &[IpAddr], v4| addresses.iter().any(|address| address.is_ipv4() == v4);
     let tracked = what.services.iter().any(|service| service.tracked);
     let vips = &what.vips;
-    let mut table =
-        wanted(&what.device, &what.shared, has(vips, true), has(vips, false) && takes_v6, tracked);
+    let mut table = for_interfaces(
+        &what.interface,
+        &what.macvlan,
+        has(vips, true),
+        has(vips, false) && takes_v6,
+        tracked,
+    );
     if what.router {
-        let forwarding = path(V6, &what.shared, "forwarding");
+        let forwarding = path(V6, &what.macvlan, "forwarding");
         let reason = "neighbour advertisements carry the Router flag only if the interface forwards";
         for setting in table.iter_mut().filter(|setting| setting.path == forwarding) {
-            *setting = single(&what.shared, "forwarding", 1, reason);
+            *setting = single(&what.macvlan, "forwarding", 1, reason);
         }
     }
     if has(vips, true) {
         let reason = "replies of other hosts to local clients come from a VIP, which is a local address";
         table.extend(
-            [what.shared.as_str(), "lo"].map(|device| combined(V4, device, "accept_local", 1, &[1], reason)),
+            [what.macvlan.as_str(), "lo"]
+                .map(|interface| combined(V4, interface, "accept_local", 1, &[1], reason)),
         );
     }
-    if what.cluster_mac.is_group() {
+    if what.cluster_mac.is_multicast() {
         const NAME: &str = "drop_unicast_in_l2_multicast";
         let reason = "while the nftables rules are flushed, the host must not accept packets sent to a multicast cluster MAC";
-        table.extend(has(vips, true).then(|| combined(V4, &what.device, NAME, 1, &[1], reason)));
-        table.extend((has(vips, false) && takes_v6).then(|| single(&what.device, NAME, 1, reason)));
+        table.extend(has(vips, true).then(|| combined(V4, &what.interface, NAME, 1, &[1], reason)));
+        table.extend((has(vips, false) && takes_v6).then(|| single(&what.interface, NAME, 1, reason)));
     }
-    if let Some(Gateway { device, shared, addresses, .. }) = &what.gateway {
-        let more = wanted(device, shared, has(addresses, true), has(addresses, false), false);
+    if let Some(Gateway { interface, macvlan, addresses, .. }) = &what.gateway {
+        let more = for_interfaces(interface, macvlan, has(addresses, true), has(addresses, false), false);
         // Skip duplicates, because one of the settings applies to all interfaces.
         table.extend(
             more.into_iter().filter(|new| !table.iter().any(|old| old.path == new.path)).collect::<Vec<_>>(),
@@ -320,7 +332,7 @@ mod tests {
     #[test]
     fn values_are_acceptable_and_paths_are_unique() {
         for (v4, v6, tracked) in [(true, true, true), (true, false, false), (false, true, true)] {
-            let table = wanted("eth0.7", "onemac0", v4, v6, tracked);
+            let table = for_interfaces("eth0.7", "onemac0", v4, v6, tracked);
             for (n, setting) in table.iter().enumerate() {
                 assert!(setting.is_met(setting.value, Some(0)), "{setting:?}");
                 assert!(!setting.reason.contains("  "), "{setting:?}");
@@ -331,13 +343,13 @@ mod tests {
 
     #[test]
     fn accepts_stricter_values_and_rejects_laxer_ones() {
-        let table = wanted("eth0", "onemac0", true, true, false);
+        let table = for_interfaces("eth0", "onemac0", true, true, false);
         let ignore = find(&table, "net/ipv4/conf/eth0/arp_ignore");
         assert!(ignore.is_met(2, None) && ignore.is_met(8, None) && ignore.is_met(0, Some(1)));
         assert!(!ignore.is_met(0, Some(0)));
         assert!(!ignore.is_met(1, Some(3)), "3 for all devices answers for every device's addresses");
         let filter = find(&table, "net/ipv4/conf/onemac0/rp_filter");
-        let tracked = wanted("eth0", "onemac0", true, true, true);
+        let tracked = for_interfaces("eth0", "onemac0", true, true, true);
         let half_closed = find(&tracked, "net/netfilter/nf_conntrack_tcp_timeout_close_wait");
         assert!(half_closed.is_met(3600, None) && !half_closed.is_met(60, None));
         assert!(filter.is_met(2, Some(1)) && !filter.is_met(0, Some(1)) && !filter.is_met(1, Some(0)));
@@ -345,7 +357,7 @@ mod tests {
 
     #[test]
     fn disables_ipv6_without_ipv6_vip() {
-        let table = wanted("eth0", "onemac0", true, false, false);
+        let table = for_interfaces("eth0", "onemac0", true, false, false);
         let v6: Vec<&str> =
             table.iter().map(|s| s.path.as_str()).filter(|p| p.starts_with("net/ipv6")).collect();
         assert_eq!(v6, ["net/ipv6/conf/onemac0/disable_ipv6"]);
@@ -353,7 +365,7 @@ mod tests {
 
     #[test]
     fn leaves_service_interface_alone_without_ipv4_vip() {
-        let table = wanted("eth0", "onemac0", false, true, false);
+        let table = for_interfaces("eth0", "onemac0", false, true, false);
         assert!(table.iter().all(|s| !s.path.contains("/eth0/")), "{table:#?}");
         find(&table, "net/ipv4/conf/onemac0/arp_ignore");
     }

@@ -46,9 +46,9 @@ impl Set {
             line(out, 2, &format!("size {size}"));
         }
         match (self.filled, self.timeout) {
-            (Filled::ByCommits, Timeout::Never) => {}
+            (ElementSource::ByCommits, Timeout::Never) => {}
             (_, Timeout::Never) => line(out, 2, "flags dynamic"),
-            (Filled::ByCommits, _) => line(out, 2, "flags timeout"),
+            (ElementSource::ByCommits, _) => line(out, 2, "flags timeout"),
             (_, _) => line(out, 2, "flags dynamic,timeout"),
         }
         if let Timeout::All(after) = self.timeout {
@@ -127,7 +127,7 @@ impl Key {
             Self::Ipv4(a) => a.to_string(),
             Self::Ipv6(a) => a.to_string(),
             Self::UnixNs(ns) => time(*ns),
-            Self::DeviceIndex(index) => index.to_string(),
+            Self::InterfaceIndex(index) => index.to_string(),
             Self::Mac(mac) => mac.to_string(),
             Self::Slice(n) => n.to_string(),
             Self::Named(_, name) => (*name).to_owned(),
@@ -164,7 +164,7 @@ impl KeyType {
             Self::Ipv4 => "type ipv4_addr".into(),
             Self::Ipv6 => "type ipv6_addr".into(),
             Self::Time => "typeof meta time".into(),
-            Self::Device => "type iface_index".into(),
+            Self::InterfaceIndex => "type iface_index".into(),
             Self::Mac => "type ether_addr".into(),
             Self::Mark => "type mark".into(),
             Self::Priority => "type classid".into(),
@@ -193,14 +193,14 @@ impl Hook {
     }
 }
 
-impl Place {
+impl HookPoint {
     /// Formats the hook's name and interface in nft syntax.
     pub fn to_nft(&self) -> String {
         match self {
             Self::Ingress(device) => format!("ingress device \"{device}\""),
             Self::Egress(device) => format!("egress device \"{device}\""),
-            Self::Prerouting | Self::Translation => "prerouting".into(),
-            Self::Postrouting | Self::Masquerading => "postrouting".into(),
+            Self::Prerouting | Self::Dnat => "prerouting".into(),
+            Self::Postrouting | Self::Snat => "postrouting".into(),
             Self::Output | Self::ArpOutput => "output".into(),
             Self::Input | Self::ArpInput => "input".into(),
         }
@@ -219,7 +219,7 @@ impl Rule {
 }
 
 /// Formats the target of a NAT statement.
-fn end(address: IpAddr, port: Option<u16>) -> String {
+fn nat_target(address: IpAddr, port: Option<u16>) -> String {
     let family = if address.is_ipv4() { "ip" } else { "ip6" };
     match port {
         Some(port) => format!("{family} to {}", SocketAddr::new(address, port)),
@@ -251,11 +251,13 @@ impl Statement {
             Self::Vmap(left, map) => format!("{} vmap @{map}", left.to_nft()),
             Self::Add(set, key) => format!("add @{set} {{ {} }}", key.to_nft()),
             Self::Update(set, key) => format!("update @{set} {{ {} }}", key.to_nft()),
-            Self::Keep(map, key, number, time) => {
+            Self::UpdateMap(map, key, number, time) => {
                 let time = time.map(|time| format!(" timeout {}", duration(time.as_millis())));
                 format!("update @{map} {{ {}{} : {number:#x} }}", key.to_nft(), time.unwrap_or_default())
             }
-            Self::Forget(map, key, number) => format!("delete @{map} {{ {} : {number:#x} }}", key.to_nft()),
+            Self::DeleteFromMap(map, key, number) => {
+                format!("delete @{map} {{ {} : {number:#x} }}", key.to_nft())
+            }
             Self::SetMac(field, mac) => format!("{} set {mac}", field.to_nft()),
             Self::SetRaw(place, bytes) => {
                 format!("{} set {}", place.to_nft(), Value::Raw(bytes.clone()).to_nft())
@@ -263,28 +265,28 @@ impl Statement {
             Self::SetMacFrom(field, key, map) => {
                 format!("{} set {} map @{map}", field.to_nft(), key.to_nft())
             }
-            Self::SetSentToHost => "meta pkttype set host".into(),
+            Self::SetPacketTypeHost => "meta pkttype set host".into(),
             Self::SetMark(mark) => format!("meta mark set {mark:#x}"),
             Self::SetPriority(class) => format!("meta priority set {class:#x}"),
             Self::SetMarkFrom(expr) => format!("meta mark set {}", expr.to_nft()),
-            Self::SetMarkBy(key, map) => format!("meta mark set {} map @{map}", key.to_nft()),
-            Self::TcpClosing => "tcp flags fin,rst".into(),
-            Self::TcpOpening => "tcp flags syn / fin,syn,rst,ack".into(),
-            Self::NoTcpOpening => "tcp flags != syn / fin,syn,rst,ack".into(),
-            Self::Known => "ct state established,related".into(),
+            Self::SetMarkFromMap(key, map) => format!("meta mark set {} map @{map}", key.to_nft()),
+            Self::TcpFinOrRst => "tcp flags fin,rst".into(),
+            Self::TcpSyn => "tcp flags syn / fin,syn,rst,ack".into(),
+            Self::TcpNotSyn => "tcp flags != syn / fin,syn,rst,ack".into(),
+            Self::CtEstablished => "ct state established,related".into(),
             Self::Assured => "ct status assured".into(),
-            Self::Answering => "ct direction reply".into(),
-            Self::BeginHere => "ct label set 110".into(),
-            Self::BegunHere => "ct label 110".into(),
+            Self::CtReply => "ct direction reply".into(),
+            Self::SetLocalOrigin => "ct label set 110".into(),
+            Self::HasLocalOrigin => "ct label 110".into(),
             Self::Translated => "ct status dnat".into(),
-            Self::Translate(address, port) => format!("dnat {}", end(*address, *port)),
+            Self::Translate(address, port) => format!("dnat {}", nat_target(*address, *port)),
             Self::TranslatePort(port) => format!("dnat to :{port}"),
-            Self::TranslateSource(address, port) => format!("snat {}", end(*address, *port)),
+            Self::TranslateSource(address, port) => format!("snat {}", nat_target(*address, *port)),
             Self::Masquerade => "masquerade".into(),
             Self::NoTrack => "notrack".into(),
-            Self::ForwardBack => "fwd to iif".into(),
+            Self::ForwardToIngress => "fwd to iif".into(),
             Self::ForwardTo(index) => format!("fwd to numgen random mod 1 offset {index}"),
-            Self::CopyBack => "dup to iif".into(),
+            Self::DuplicateToIngress => "dup to iif".into(),
             Self::Limit(rate) => format!("limit rate {rate}/second burst {rate} packets"),
             Self::Counter => "counter".into(),
             Self::Verdict(verdict) => verdict.to_nft(),
@@ -315,21 +317,21 @@ impl Expr {
             Self::Bits4(raw, mask) => format!("{} & {mask:#x}", raw.to_nft()),
             Self::RawPair(a, b) => format!("{} . {}", a.to_nft(), b.to_nft()),
             Self::ProtocolPort => "meta l4proto . th dport".into(),
-            Self::ProtocolFromPort => "meta l4proto . th sport".into(),
+            Self::ProtocolSourcePort => "meta l4proto . th sport".into(),
             Self::Jhash { of, modulus, seed } => {
                 let of = match of {
-                    Hashed::One(bytes) => bytes.to_nft(),
-                    Hashed::Masked(Part::Field(field)) => format!("{} & 255.255.255.0", field.to_nft()),
-                    Hashed::Masked(raw) => format!("{} & 0xffffff00", raw.to_nft()),
-                    Hashed::Both(first, second) => format!("{} . {}", first.to_nft(), second.to_nft()),
+                    HashInput::One(bytes) => bytes.to_nft(),
+                    HashInput::Masked(Part::Field(field)) => format!("{} & 255.255.255.0", field.to_nft()),
+                    HashInput::Masked(raw) => format!("{} & 0xffffff00", raw.to_nft()),
+                    HashInput::Both(first, second) => format!("{} . {}", first.to_nft(), second.to_nft()),
                 };
                 format!("jhash {of} mod {modulus} seed {seed:#x}")
             }
-            Self::InputDevice => "iif".into(),
+            Self::InputInterface => "iif".into(),
             Self::InputName => "iifname".into(),
             Self::OutputName => "oifname".into(),
             Self::Priority => "meta priority".into(),
-            Self::RoutedBack => "fib saddr . iif oif".into(),
+            Self::ReversePath => "fib saddr . iif oif".into(),
             Self::L4Proto => "meta l4proto".into(),
             Self::PacketType => "meta pkttype".into(),
             Self::Mark => "meta mark".into(),

@@ -33,7 +33,7 @@ impl Rule {
 
 impl KeyType {
     fn is_host_order(self) -> bool {
-        matches!(self, Self::Time | Self::Device | Self::Mark | Self::Priority | Self::Slice { .. })
+        matches!(self, Self::Time | Self::InterfaceIndex | Self::Mark | Self::Priority | Self::Slice { .. })
     }
 
     /// Returns the byte order that nft stores for the key.

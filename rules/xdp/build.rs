@@ -7,7 +7,7 @@ use std::process::Command;
 
 const SOURCE: &str = "src/reject.bpf.c";
 /// Directory into which a package would install clang.
-const PROGRAMS: &str = "/usr/bin";
+const BIN_DIR: &str = "/usr/bin";
 
 fn main() {
     println!("cargo::rustc-check-cfg=cfg(has_program)");
@@ -23,8 +23,8 @@ fn main() {
             );
             // Rerun if clang is installed later. Watch the directory, because watching a missing path would trigger a
             // full rebuild every time.
-            if Path::new(PROGRAMS).is_dir() {
-                println!("cargo::rerun-if-changed={PROGRAMS}");
+            if Path::new(BIN_DIR).is_dir() {
+                println!("cargo::rerun-if-changed={BIN_DIR}");
             }
         }
     }

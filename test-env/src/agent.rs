@@ -14,7 +14,7 @@ use crate::process::Process;
 pub fn binary() -> Result<PathBuf> {
     let path = match std::env::var_os("ONEMAC_BIN") {
         Some(path) => PathBuf::from(path),
-        None => beside(&std::env::current_exe()?).context("this program is in no build directory")?,
+        None => sibling_binary(&std::env::current_exe()?).context("this program is in no build directory")?,
     };
     ensure!(
         path.is_file(),
@@ -26,7 +26,7 @@ pub fn binary() -> Result<PathBuf> {
 
 /// Returns the path of `onemac` in the same build directory. For example, `target/debug/deps/test-1234` and
 /// `target/debug/onemac-lab` both map to `target/debug/onemac`.
-fn beside(program: &Path) -> Option<PathBuf> {
+fn sibling_binary(program: &Path) -> Option<PathBuf> {
     let dir = program.parent()?;
     let dir = if dir.ends_with("deps") { dir.parent()? } else { dir };
     Some(dir.join("onemac"))
@@ -47,7 +47,7 @@ mod tests {
     #[test]
     fn finds_the_build_directory() {
         for program in ["/t/debug/deps/shares-0123", "/t/debug/onemac-lab"] {
-            assert_eq!(beside(Path::new(program)), Some(PathBuf::from("/t/debug/onemac")));
+            assert_eq!(sibling_binary(Path::new(program)), Some(PathBuf::from("/t/debug/onemac")));
         }
     }
 }

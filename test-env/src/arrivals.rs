@@ -8,11 +8,11 @@ use crate::topology::addr;
 
 /// Packet counters on one host. They remain installed for the lifetime of the host.
 #[derive(Debug)]
-pub struct Arrivals {
+pub struct ArrivalCounters {
     netns: Netns,
 }
 
-impl Arrivals {
+impl ArrivalCounters {
     /// Starts counting the packets that arrive on an interface.
     ///
     /// # Errors
@@ -37,7 +37,7 @@ impl Arrivals {
     ///
     /// # Errors
     /// Returns an error if the counters cannot be read.
-    pub fn came(&self) -> Result<u64> {
+    pub fn passed_ingress(&self) -> Result<u64> {
         self.count("came")
     }
 
@@ -45,7 +45,7 @@ impl Arrivals {
     ///
     /// # Errors
     /// Returns an error if the counters cannot be read.
-    pub fn passed(&self) -> Result<u64> {
+    pub fn passed_prerouting(&self) -> Result<u64> {
         self.count("passed")
     }
 

@@ -54,7 +54,7 @@ impl Switch {
     ///
     /// # Errors
     /// Returns an error if the bridge cannot be queried.
-    pub fn learned(&self, mac: &str) -> Result<Option<String>> {
+    pub fn learned_port(&self, mac: &str) -> Result<Option<String>> {
         Ok(self
             .fdb()?
             .into_iter()
@@ -75,21 +75,21 @@ impl Switch {
     ///
     /// # Errors
     /// Returns an error if the rules cannot be installed.
-    pub fn part(&self, one: &[&str], other: &[&str], what: &str) -> Result<()> {
+    pub fn partition(&self, one: &[&str], other: &[&str], what: &str) -> Result<()> {
         let (one, other) = (one.join(", "), other.join(", "));
         let rules = format!(
             "table bridge lab {{\n chain parted {{\n  type filter hook forward priority 0\n  \
              iifname {{ {one} }} oifname {{ {other} }} {what} drop\n  \
              iifname {{ {other} }} oifname {{ {one} }} {what} drop\n }}\n}}\n"
         );
-        command::finish_with_input(self.netns.command("nft").args(["-f", "-"]), &rules).map(drop)
+        command::run_with_input(self.netns.command("nft").args(["-f", "-"]), &rules).map(drop)
     }
 
-    /// Removes the rules installed by [`Self::part`].
+    /// Removes the rules installed by [`Self::partition`].
     ///
     /// # Errors
     /// Returns an error if no such rules exist.
-    pub fn join(&self) -> Result<()> {
+    pub fn heal_partition(&self) -> Result<()> {
         self.netns.run("nft", &["delete", "table", "bridge", "lab"]).map(drop)
     }
 
@@ -139,7 +139,7 @@ impl FdbWatch {
     ///
     /// # Errors
     /// See [`Self::changes`].
-    pub fn sightings(&mut self, mac: &str) -> Result<Vec<String>> {
+    pub fn changes_for_mac(&mut self, mac: &str) -> Result<Vec<String>> {
         Ok(self.changes()?.into_iter().filter(|line| line.contains(mac)).collect())
     }
 

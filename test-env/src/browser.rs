@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::netns::Netns;
 
 /// Timeout for a response. It is long because a browser is slow on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Options for running as root and without a GPU.
 const OPTIONS: &[&str] = &[
@@ -33,7 +33,7 @@ const OPTIONS: &[&str] = &[
 pub struct Browser {
     process: Child,
     to: ChildStdin,
-    answers: Receiver<Value>,
+    responses: Receiver<Value>,
     session: Option<String>,
     last: u64,
 }
@@ -53,17 +53,17 @@ impl Browser {
         let mut process = command.spawn().context("could not start Chromium")?;
         let to = process.stdin.take().context("no pipe")?;
         let from = BufReader::new(process.stdout.take().context("no pipe")?);
-        let (heard, answers) = channel();
+        let (heard, responses) = channel();
         thread::spawn(move || {
             let messages = from.split(0).map_while(Result::ok);
             let mut messages = messages.filter_map(|message| serde_json::from_slice(&message).ok());
             messages.all(|message| heard.send(message).is_ok())
         });
-        let mut browser = Self { process, to, answers, session: None, last: 0 };
+        let mut browser = Self { process, to, responses, session: None, last: 0 };
         let page = json!({ "url": url, "width": 1000, "height": 1400 });
-        let target = browser.ask("Target.createTarget", &page)?;
+        let target = browser.request("Target.createTarget", &page)?;
         let attached = json!({ "targetId": target["targetId"], "flatten": true });
-        let session = browser.ask("Target.attachToTarget", &attached)?;
+        let session = browser.request("Target.attachToTarget", &attached)?;
         browser.session = session["sessionId"].as_str().map(str::to_owned);
         ensure!(browser.session.is_some(), "no session: {session}");
         Ok(browser)
@@ -73,9 +73,9 @@ impl Browser {
     ///
     /// # Errors
     /// Returns an error if the expression throws or the browser has exited.
-    pub fn value(&mut self, expression: &str) -> Result<Value> {
+    pub fn evaluate(&mut self, expression: &str) -> Result<Value> {
         let answer =
-            self.ask("Runtime.evaluate", &json!({ "expression": expression, "returnByValue": true }))?;
+            self.request("Runtime.evaluate", &json!({ "expression": expression, "returnByValue": true }))?;
         ensure!(answer["exceptionDetails"].is_null(), "{expression}: {answer}");
         Ok(answer["result"]["value"].clone())
     }
@@ -83,17 +83,17 @@ impl Browser {
     /// Returns the visible text of the page, excluding collapsed and hidden elements.
     ///
     /// # Errors
-    /// See [`Self::value`].
+    /// See [`Self::evaluate`].
     pub fn text(&mut self) -> Result<String> {
-        Ok(self.value("document.body.innerText")?.as_str().unwrap_or_default().to_owned())
+        Ok(self.evaluate("document.body.innerText")?.as_str().unwrap_or_default().to_owned())
     }
 
     /// Saves a screenshot of the page as a PNG file.
     ///
     /// # Errors
     /// Returns an error if the browser has exited or the file cannot be written.
-    pub fn picture(&mut self, file: &Path) -> Result<()> {
-        let answer = self.ask("Page.captureScreenshot", &json!({ "format": "png" }))?;
+    pub fn screenshot(&mut self, file: &Path) -> Result<()> {
+        let answer = self.request("Page.captureScreenshot", &json!({ "format": "png" }))?;
         let data = answer["data"].as_str().context("no picture")?;
         fs::write(file, STANDARD.decode(data)?).context("could not write the picture")
     }
@@ -102,7 +102,7 @@ impl Browser {
     ///
     /// # Errors
     /// Returns an error if the browser rejects the request or does not respond.
-    pub fn ask(&mut self, method: &str, params: &Value) -> Result<Value> {
+    pub fn request(&mut self, method: &str, params: &Value) -> Result<Value> {
         self.last += 1;
         let mut message = json!({ "id": self.last, "method": method, "params": params });
         if let Some(session) = &self.session {
@@ -111,7 +111,7 @@ impl Browser {
         self.to.write_all(&[message.to_string().as_bytes(), b"\0"].concat()).context("Chromium has ended")?;
         loop {
             let answer =
-                self.answers.recv_timeout(PATIENCE).with_context(|| format!("no answer to {method}"))?;
+                self.responses.recv_timeout(TIMEOUT).with_context(|| format!("no answer to {method}"))?;
             if answer["id"] == self.last {
                 ensure!(answer["error"].is_null(), "{method}: {}", answer["error"]);
                 return Ok(answer["result"].clone());

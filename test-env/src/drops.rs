@@ -16,7 +16,7 @@ use crate::netns::Netns;
 
 /// A snapshot of a lab's drop counters and of the lengths of the agents' logs.
 #[derive(Clone, Debug)]
-pub(crate) struct Drops {
+pub(crate) struct DropCounters {
     prefix: String,
     /// Counter values, keyed by machine and counter name.
     counters: BTreeMap<(String, String), u64>,
@@ -26,7 +26,7 @@ pub(crate) struct Drops {
 /// Substrings that identify the kernel's packet loss counters by name.
 const LOST: &[&str] = &["Errors", "Discards", "NoRoutes", "NoPorts", "Fails", "UnknownProtos"];
 
-impl Drops {
+impl DropCounters {
     /// Reads the counters of all machines in the lab that `machine` belongs to.
     pub fn count(machine: &Netns) -> Result<Self> {
         let prefix = machine.name().rsplit_once('-').map_or("", |(lab, _)| lab).to_owned() + "-";
@@ -46,7 +46,8 @@ impl Drops {
             let name = entry.file_name().to_string_lossy().into_owned();
             let Some(role) = name.strip_prefix(&prefix) else { continue };
             // The host may be powering off right now.
-            let Ok(found) = onemac_testkit::Netns::named(&name).within(|| Ok(of_this_namespace())) else {
+            let Ok(found) = onemac_testkit::Netns::named(&name).within(|| Ok(read_namespace_counters()))
+            else {
                 continue;
             };
             counters.extend(found.into_iter().map(|(name, count)| ((role.to_owned(), name), count)));
@@ -86,7 +87,7 @@ fn log(dir: &Path, role: &str) -> String {
 
 /// Reads the counters of the calling thread's namespace. `/proc/net` would show the namespace of the main thread
 /// instead.
-fn of_this_namespace() -> BTreeMap<String, u64> {
+fn read_namespace_counters() -> BTreeMap<String, u64> {
     let read = |name: &str| fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default();
     let mut counters = BTreeMap::new();
     let mut add = |name: String, count: u64| *counters.entry(name).or_default() += count;
@@ -157,7 +158,7 @@ mod tests {
 
     #[test]
     fn reports_increased_counters_by_machine() {
-        let drops = |count| Drops {
+        let drops = |count| DropCounters {
             prefix: "om0-0-".into(),
             counters: BTreeMap::from([(("h1".into(), "Udp RcvbufErrors".into()), count)]),
             logs: BTreeMap::new(),

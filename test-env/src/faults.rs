@@ -10,16 +10,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 
-use crate::loss::{Way, What};
-use crate::numbered::{Clients, Load, Silence};
+use crate::loss::{Direction, TrafficClass};
+use crate::numbered::{Clients, Load, Outage};
 use crate::{Lab, Plan, Process, owned_slices};
 
 /// 500 addresses that each send a query every 20 ms, for a total of 25,000 queries per second.
-const LOAD: Load = Load { v4: 250, v6: 250, every: Duration::from_millis(20) };
+const LOAD: Load = Load { v4: 250, v6: 250, interval: Duration::from_millis(20) };
 /// Timeout for every client to be served again. After this, the cluster is considered not to have recovered.
-const HEALED: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Quiet period before and after the fault.
-const CALM: Duration = Duration::from_millis(300);
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
 /// A duration longer than the expiry time of the default timing.
 const EXPIRY: Duration = Duration::from_millis(1200);
 
@@ -29,9 +29,9 @@ pub struct Fault {
     /// Name of the fault.
     pub name: &'static str,
     hosts: u8,
-    gossip_apart: bool,
+    separate_gossip: bool,
     /// Injects the fault, and reverts it unless it clears by itself.
-    strike: fn(&Lab) -> Result<()>,
+    inject: fn(&Lab) -> Result<()>,
 }
 
 /// Measurements from injecting a fault.
@@ -42,9 +42,9 @@ pub struct Outcome {
     /// Number of queries that got no reply.
     pub lost: usize,
     /// Number of queries that got more than one reply.
-    pub twice: usize,
+    pub duplicates: usize,
     /// The longest outage of any client since the fault was injected.
-    pub silence: Silence,
+    pub silence: Outage,
     /// Start of that outage as Unix time, for finding it in a log.
     pub silent_from_unix: Duration,
 }
@@ -63,49 +63,57 @@ pub const FAULTS: &[Fault] = &[
         wait_all_owned_by(lab, &[1, 3, 4])?;
         lab.host(2).set_cable(true)
     }),
-    lan("30 % of one host's outgoing messages are lost", 4, |lab| lose(lab, Way::From, What::Words, 30)),
-    lan("30 % of one host's incoming messages are lost", 4, |lab| lose(lab, Way::To, What::Words, 30)),
-    lan("one host cannot send gossip", 4, |lab| lose(lab, Way::From, What::Gossip, 100)),
-    lan("one host cannot receive gossip", 4, |lab| lose(lab, Way::To, What::Gossip, 100)),
-    lan("one host cannot send any messages", 4, |lab| lose(lab, Way::From, What::Words, 100)),
-    lan("one host cannot receive any messages", 4, |lab| lose(lab, Way::To, What::Words, 100)),
+    lan("30 % of one host's outgoing messages are lost", 4, |lab| {
+        lose(lab, Direction::From, TrafficClass::AgentMessages, 30)
+    }),
+    lan("30 % of one host's incoming messages are lost", 4, |lab| {
+        lose(lab, Direction::To, TrafficClass::AgentMessages, 30)
+    }),
+    lan("one host cannot send gossip", 4, |lab| lose(lab, Direction::From, TrafficClass::Gossip, 100)),
+    lan("one host cannot receive gossip", 4, |lab| lose(lab, Direction::To, TrafficClass::Gossip, 100)),
+    lan("one host cannot send any messages", 4, |lab| {
+        lose(lab, Direction::From, TrafficClass::AgentMessages, 100)
+    }),
+    lan("one host cannot receive any messages", 4, |lab| {
+        lose(lab, Direction::To, TrafficClass::AgentMessages, 100)
+    }),
     lan("30 % of all messages are lost", 4, |lab| {
         for host in lab.hosts() {
-            lab.switch().lose(&host.port(), Way::From, What::Words, 30)?;
+            lab.switch().inject_loss(&host.port(), Direction::From, TrafficClass::AgentMessages, 30)?;
         }
         sleep(EXPIRY * 2);
-        lab.switch().lose_nothing()
+        lab.switch().clear_loss()
     }),
-    apart("one host loses its gossip link", 4, |lab| {
+    with_gossip_network("one host loses its gossip link", 4, |lab| {
         lab.host(2).set_gossip_cable(false)?;
         sleep(EXPIRY * 2);
         lab.host(2).set_gossip_cable(true)
     }),
-    apart("all hosts lose their gossip links", 4, |lab| {
+    with_gossip_network("all hosts lose their gossip links", 4, |lab| {
         lab.hosts().iter().try_for_each(|host| host.set_gossip_cable(false))?;
         sleep(EXPIRY * 2);
         lab.hosts().iter().try_for_each(|host| host.set_gossip_cable(true))
     }),
-    apart("one host loses its service link, but not gossip", 4, |lab| {
+    with_gossip_network("one host loses its service link, but not gossip", 4, |lab| {
         lab.host(2).set_cable(false)?;
         wait_all_owned_by(lab, &[1, 3, 4])?;
         lab.host(2).set_cable(true)
     }),
-    apart("one host's service link fails with the carrier up", 4, |lab| {
-        for way in [Way::From, Way::To] {
-            lab.switch().lose(&lab.host(2).port(), way, What::Frames, 100)?;
+    with_gossip_network("one host's service link fails with the carrier up", 4, |lab| {
+        for way in [Direction::From, Direction::To] {
+            lab.switch().inject_loss(&lab.host(2).port(), way, TrafficClass::Frames, 100)?;
         }
         // The host has a carrier but receives nothing, so it reports itself as isolated.
         wait_all_owned_by(lab, &[1, 3, 4])?;
-        lab.switch().lose_nothing()
+        lab.switch().clear_loss()
     }),
     lan("all CPUs are busy for ten seconds", 4, |lab| {
-        let _busy = Busy::start(lab, 6)?;
+        let _busy = BusyLoops::start(lab, 6)?;
         sleep(Duration::from_secs(10));
         Ok(())
     }),
     lan("a host fails while all CPUs are busy", 4, |lab| {
-        let _busy = Busy::start(lab, 4)?;
+        let _busy = BusyLoops::start(lab, 4)?;
         lab.host(2).power_off()?;
         lab.wait_settled()?;
         lab.host(2).power_on()?;
@@ -121,7 +129,7 @@ pub const FAULTS: &[Fault] = &[
         lab.hosts().iter().try_for_each(crate::Host::power_on)
     }),
     lan("a host joins during a failover", 4, |lab| {
-        away(lab, &[4])?;
+        stop_agents(lab, &[4])?;
         lab.host(2).power_off()?;
         // The other hosts have not detected the failure yet.
         sleep(Duration::from_millis(400));
@@ -130,22 +138,22 @@ pub const FAULTS: &[Fault] = &[
         lab.host(2).power_on()
     }),
     lan("two hosts join at once", 4, |lab| {
-        away(lab, &[3, 4])?;
+        stop_agents(lab, &[3, 4])?;
         lab.host(3).start_agent()?;
         lab.host(4).start_agent()
     }),
     lan("a host leaves gracefully and returns", 4, |lab| {
-        away(lab, &[2])?;
+        stop_agents(lab, &[2])?;
         lab.host(2).start_agent()
     }),
 ];
 
-const fn lan(name: &'static str, hosts: u8, strike: fn(&Lab) -> Result<()>) -> Fault {
-    Fault { name, hosts, gossip_apart: false, strike }
+const fn lan(name: &'static str, hosts: u8, inject: fn(&Lab) -> Result<()>) -> Fault {
+    Fault { name, hosts, separate_gossip: false, inject }
 }
 
-const fn apart(name: &'static str, hosts: u8, strike: fn(&Lab) -> Result<()>) -> Fault {
-    Fault { name, hosts, gossip_apart: true, strike }
+const fn with_gossip_network(name: &'static str, hosts: u8, inject: fn(&Lab) -> Result<()>) -> Fault {
+    Fault { name, hosts, separate_gossip: true, inject }
 }
 
 impl Fault {
@@ -155,47 +163,54 @@ impl Fault {
     /// # Errors
     /// Returns an error if an invariant was violated or the cluster did not recover.
     pub fn run(&self) -> Result<Outcome> {
-        self.run_and(|_| ())
+        self.run_and_inspect(|_| ())
     }
 
     /// Like [`Self::run`], but also calls `look` with the lab at the end.
     ///
     /// # Errors
     /// See [`Self::run`].
-    pub fn run_and(&self, look: impl FnOnce(&Lab)) -> Result<Outcome> {
+    pub fn run_and_inspect(&self, look: impl FnOnce(&Lab)) -> Result<Outcome> {
         let plan = Plan::hosts(self.hosts);
-        let lab = Lab::build(&if self.gossip_apart { plan.gossip_apart() } else { plan })?;
+        let lab = Lab::build(&if self.separate_gossip { plan.with_gossip_network() } else { plan })?;
         lab.start_responders()?;
         lab.start_agents()?;
         lab.wait_settled()?;
         let clients = Clients::start(lab.clients(), LOAD)?;
         let started = Instant::now();
-        lab.wait_until("every client is served", HEALED, || Ok(clients.all_answered_since(started)))?;
-        sleep(CALM);
+        lab.wait_until("every client is served", RECOVERY_TIMEOUT, || {
+            Ok(clients.all_answered_since(started))
+        })?;
+        sleep(QUIET_PERIOD);
         let struck = Instant::now();
-        (self.strike)(&lab).with_context(|| self.name)?;
+        (self.inject)(&lab).with_context(|| self.name)?;
         lab.wait_settled()?;
         let settled = Instant::now();
-        lab.wait_until("every client is served again", HEALED, || Ok(clients.all_answered_since(settled)))?;
-        sleep(CALM);
+        lab.wait_until("every client is served again", RECOVERY_TIMEOUT, || {
+            Ok(clients.all_answered_since(settled))
+        })?;
+        sleep(QUIET_PERIOD);
         let ended = Instant::now();
         let results = clients.stop()?;
         look(&lab);
-        results.ensure_never_twice(self.name).inspect_err(|_| eprintln!("{}", lab.report()))?;
+        results.ensure_no_duplicates(self.name).inspect_err(|_| eprintln!("{}", lab.report()))?;
         let shares = results.shares();
         ensure!(shares.len() == usize::from(self.hosts), "in the end these hosts serve: {shares:?}");
-        let silence = results.longest_silence(struck, ended).context("no clients")?;
-        let silent_from_unix = results.unix(silence.from);
-        let (sent, lost, twice) = (results.sent(), results.lost(), results.twice().len());
-        Ok(Outcome { sent, lost, twice, silence, silent_from_unix })
+        let silence = results.longest_outage(struck, ended).context("no clients")?;
+        let silent_from_unix = results.unix_time(silence.from);
+        let (sent, lost, duplicates) = (results.sent(), results.lost(), results.duplicates().len());
+        Ok(Outcome { sent, lost, duplicates, silence, silent_from_unix })
     }
 }
 
 impl fmt::Display for Outcome {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { sent, lost, twice, silence, .. } = self;
+        let Self { sent, lost, duplicates, silence, .. } = self;
         let length = silence.length.as_secs_f64();
-        write!(out, "longest outage {length:.3} s; {lost} of {sent} queries lost, {twice} duplicate replies")
+        write!(
+            out,
+            "longest outage {length:.3} s; {lost} of {sent} queries lost, {duplicates} duplicate replies"
+        )
     }
 }
 
@@ -205,14 +220,14 @@ fn pause(lab: &Lab, span: Duration) -> Result<()> {
     lab.host(2).signal_agent(Signal::SIGCONT)
 }
 
-fn lose(lab: &Lab, way: Way, what: What, percent: u8) -> Result<()> {
-    lab.switch().lose(&lab.host(2).port(), way, what, percent)?;
+fn lose(lab: &Lab, way: Direction, what: TrafficClass, percent: u8) -> Result<()> {
+    lab.switch().inject_loss(&lab.host(2).port(), way, what, percent)?;
     sleep(EXPIRY * 2);
-    lab.switch().lose_nothing()
+    lab.switch().clear_loss()
 }
 
 /// Makes the given hosts leave gracefully before the measurement.
-fn away(lab: &Lab, hosts: &[usize]) -> Result<()> {
+fn stop_agents(lab: &Lab, hosts: &[usize]) -> Result<()> {
     for host in hosts {
         let status = lab.host(*host).stop_agent()?;
         ensure!(status.success(), "{status}:\n{}", lab.host(*host).agent_log(20));
@@ -221,8 +236,8 @@ fn away(lab: &Lab, hosts: &[usize]) -> Result<()> {
 }
 
 fn wait_all_owned_by(lab: &Lab, hosts: &[usize]) -> Result<()> {
-    let all = u64::from(lab.definition().slices);
-    lab.wait_until("the others have divided its share", HEALED, || {
+    let all = u64::from(lab.config().slices);
+    lab.wait_until("the others have divided its share", RECOVERY_TIMEOUT, || {
         let owned: Result<Vec<u64>> =
             hosts.iter().map(|host| owned_slices(&lab.host(*host).status()?)).collect();
         Ok(owned?.iter().sum::<u64>() == all)
@@ -232,11 +247,11 @@ fn wait_all_owned_by(lab: &Lab, hosts: &[usize]) -> Result<()> {
 
 /// Busy-loop processes that consume CPU time. They are terminated on drop.
 #[derive(Debug)]
-pub struct Busy {
+pub struct BusyLoops {
     _loops: Vec<Process>,
 }
 
-impl Busy {
+impl BusyLoops {
     /// Starts `count` busy loops.
     ///
     /// # Errors

@@ -9,12 +9,12 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use onemac_testkit::Dice;
+use onemac_testkit::Rng;
 
 use crate::capture::{Capture, Frame, Injector};
 use crate::frames::{addresses, mac, udp_datagram};
-use crate::numbered::{AS_AGENTS, be_urgent};
-use crate::{Host, Lab, Netns, Surroundings, addr};
+use crate::numbered::{AGENT_PRIORITY, set_realtime_priority};
+use crate::{AgentOptions, Host, Lab, Netns, addr};
 
 /// The gossip port that all agents in a lab use.
 const PORT: u16 = 7946;
@@ -28,7 +28,7 @@ const HEADERS: usize = 14 + 20 + 8;
 
 /// A named set of frames to send repeatedly.
 #[derive(Debug)]
-pub struct Kind {
+pub struct FloodKind {
     /// Name of this kind of traffic.
     pub name: &'static str,
     /// The frames to send.
@@ -42,23 +42,28 @@ pub struct Kind {
 ///
 /// # Errors
 /// Returns an error if the cluster does not converge or nothing was recorded.
-pub fn kinds(lab: &Lab, victim: &Host, surroundings: Surroundings, peer: &Host) -> Result<Vec<Kind>> {
+pub fn kinds(lab: &Lab, victim: &Host, surroundings: AgentOptions, peer: &Host) -> Result<Vec<FloodKind>> {
     let started_anew = |surroundings| {
         victim.stop_agent()?;
-        let taps = Taps::set(lab)?;
-        victim.start_agent_in(surroundings)?;
+        let taps = Taps::start(lab)?;
+        victim.start_agent_with(surroundings)?;
         lab.wait_settled()?;
-        taps.recorded()
+        taps.finish()
     };
-    let earlier = started_anew(Surroundings::default())?;
-    kinds_of(victim, peer, &earlier, &started_anew(surroundings)?)
+    let earlier = started_anew(AgentOptions::default())?;
+    kinds_from_recordings(victim, peer, &earlier, &started_anew(surroundings)?)
 }
 
 /// Like [`kinds`], but uses existing recordings of `victim` from an earlier run and from the current run.
 ///
 /// # Errors
 /// Returns an error if too few frames were recorded.
-pub fn kinds_of(victim: &Host, peer: &Host, earlier: &Recording, present: &Recording) -> Result<Vec<Kind>> {
+pub fn kinds_from_recordings(
+    victim: &Host,
+    peer: &Host,
+    earlier: &Recording,
+    present: &Recording,
+) -> Result<Vec<FloodKind>> {
     let at_victim = |recording: &Recording| recording.get(&victim.name()).cloned().unwrap_or_default();
     let (earlier, present) = (at_victim(earlier), at_victim(present));
     let (us, them) = (mac(addr::NEIGHBOUR_MAC), mac(&victim.mac()));
@@ -86,21 +91,21 @@ pub fn kinds_of(victim: &Host, peer: &Host, earlier: &Recording, present: &Recor
     let noise = |from: Ipv4Addr| {
         (0..64u8).map(|i| datagram(from, &[&[i % 4][..], &[i.wrapping_mul(37); 150]].concat())).collect()
     };
-    let mut dice = Dice::new(1);
+    let mut rng = Rng::new(1);
     // The sizes range up to the maximum payload of a frame.
     let sizes = (1..=64).map(|i| {
-        let payload: Vec<u8> = (0..i * 23).map(|_| dice.next_u64() as u8).collect();
+        let payload: Vec<u8> = (0..i * 23).map(|_| rng.next_u64() as u8).collect();
         datagram(peer.v4(), &payload)
     });
     let sizes = sizes.collect();
     let kinds = vec![
-        Kind { name: "junk from an unknown address", frames: noise(addr::NEIGHBOUR4) },
-        Kind { name: "forged from a host's address", frames: noise(peer.v4()) },
-        Kind { name: "forged, of all sizes", frames: sizes },
-        Kind { name: "replayed", frames: recorded(&present) },
-        Kind { name: "recorded from an earlier run (triggers handshakes)", frames: recorded(&earlier) },
-        Kind { name: "forged frames on the service link", frames: forged_beacons.collect() },
-        Kind { name: "replayed frames on the service link", frames: beacons },
+        FloodKind { name: "junk from an unknown address", frames: noise(addr::NEIGHBOUR4) },
+        FloodKind { name: "forged from a host's address", frames: noise(peer.v4()) },
+        FloodKind { name: "forged, of all sizes", frames: sizes },
+        FloodKind { name: "replayed", frames: recorded(&present) },
+        FloodKind { name: "recorded from an earlier run (triggers handshakes)", frames: recorded(&earlier) },
+        FloodKind { name: "forged frames on the service link", frames: forged_beacons.collect() },
+        FloodKind { name: "replayed frames on the service link", frames: beacons },
     ];
     for kind in &kinds {
         // Two hosts exchange only a few datagrams if they receive each other's frames from the start.
@@ -122,7 +127,7 @@ impl Taps {
     ///
     /// # Errors
     /// Returns an error if a capture cannot be started on one of the ports.
-    pub fn set(lab: &Lab) -> Result<Self> {
+    pub fn start(lab: &Lab) -> Result<Self> {
         let tap = |host: &Host| Ok((host.name(), Capture::start(lab.switch().netns(), &host.port())?));
         Ok(Self(lab.hosts().iter().map(tap).collect::<Result<_>>()?))
     }
@@ -131,7 +136,7 @@ impl Taps {
     ///
     /// # Errors
     /// Returns an error if a capture dropped frames.
-    pub fn recorded(self) -> Result<Recording> {
+    pub fn finish(self) -> Result<Recording> {
         thread::sleep(RECORD);
         self.0.into_iter().map(|(name, tap)| Ok((name, tap.stop()?))).collect()
     }
@@ -142,17 +147,19 @@ impl Taps {
 ///
 /// # Errors
 /// Returns an error if too few frames were recorded.
-pub fn junk(lab: &Lab, earlier: &Recording, present: &Recording) -> Result<Vec<Vec<u8>>> {
+pub fn junk_frames(lab: &Lab, earlier: &Recording, present: &Recording) -> Result<Vec<Vec<u8>>> {
     let mut lists = Vec::new();
     for (victim, peer) in lab.hosts().iter().zip(lab.hosts().iter().cycle().skip(1)) {
-        lists.extend(kinds_of(victim, peer, earlier, present)?.into_iter().map(|kind| kind.frames));
+        lists.extend(
+            kinds_from_recordings(victim, peer, earlier, present)?.into_iter().map(|kind| kind.frames),
+        );
     }
-    Ok(in_turn(&lists))
+    Ok(interleave(&lists))
 }
 
 /// Interleaves the lists, repeating the shorter ones until every frame of the longest list is included.
 #[must_use]
-pub fn in_turn(lists: &[Vec<Vec<u8>>]) -> Vec<Vec<u8>> {
+pub fn interleave(lists: &[Vec<Vec<u8>>]) -> Vec<Vec<u8>> {
     let longest = lists.iter().map(Vec::len).max().unwrap_or_default();
     let of_each = |i| lists.iter().filter_map(move |frames| frames.get(i % frames.len().max(1)).cloned());
     (0..longest).flat_map(of_each).collect()
@@ -178,7 +185,7 @@ impl Flood {
         let ended = Arc::clone(&stop);
         let thread = thread::spawn(move || {
             // Without a raised priority, a busy machine would throttle the flood and so shield the agents from it.
-            be_urgent(AS_AGENTS);
+            set_realtime_priority(AGENT_PRIORITY);
             let mut frames = frames.iter().cycle();
             let (mut last, mut sent) = (Instant::now(), 0);
             while !ended.load(Ordering::Relaxed) {

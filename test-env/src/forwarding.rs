@@ -16,11 +16,11 @@ use crate::frames::Injector;
 use crate::netns::Netns;
 use crate::wait::poll_until;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A sink that counts and drops one kind of frame on a switch port, at the end of the measured path.
 #[derive(Clone, Debug)]
-pub struct End {
+pub struct Sink {
     /// Name of the sink. It may contain only letters and digits.
     pub name: String,
     /// The switch port to attach to.
@@ -31,30 +31,30 @@ pub struct End {
 
 /// One kind of traffic to measure, with its results.
 #[derive(Debug)]
-pub struct Kind {
+pub struct TrafficKind {
     /// Name of this kind of traffic.
     pub name: String,
-    wire: Injector,
+    injector: Injector,
     frames: Vec<Vec<u8>>,
     end: String,
     /// Cost per frame in each round, in nanoseconds, including the cost of sending it.
     pub ns: Vec<f64>,
 }
 
-impl Kind {
+impl TrafficKind {
     /// Creates traffic that is injected at the switch port `port` and arrives at the sink named `end`.
     ///
     /// # Errors
     /// Returns an error if the port does not exist.
     pub fn new(switch: &Netns, name: &str, port: &str, end: &str, frames: Vec<Vec<u8>>) -> Result<Self> {
-        let wire = Injector::open(switch, port)?;
-        Ok(Self { name: name.into(), wire, frames, end: end.into(), ns: Vec::new() })
+        let injector = Injector::open(switch, port)?;
+        Ok(Self { name: name.into(), injector, frames, end: end.into(), ns: Vec::new() })
     }
 
     /// Returns the net forwarding cost in each round, by subtracting the baseline `bare`, whose frames are sent but not
     /// forwarded.
     #[must_use]
-    pub fn forwarding(&self, bare: &Kind) -> Vec<f64> {
+    pub fn forwarding_cost(&self, bare: &TrafficKind) -> Vec<f64> {
         self.ns.iter().zip(&bare.ns).map(|(all, bare)| all - bare).collect()
     }
 
@@ -62,7 +62,7 @@ impl Kind {
     /// within the same system call.
     fn time(&self, count: usize) -> Result<f64> {
         let mut frames = self.frames.iter().cycle();
-        time_each(count, || self.wire.send(frames.next().context("no frames")?))
+        time_each(count, || self.injector.send(frames.next().context("no frames")?))
     }
 }
 
@@ -77,7 +77,7 @@ fn time_each(count: usize, mut step: impl FnMut() -> Result<()>) -> Result<f64> 
 /// Cost of TCP requests over one path to a server, in nanoseconds for each round. It includes the client, server,
 /// router and switch.
 #[derive(Clone, Debug, Default)]
-pub struct Requests {
+pub struct RequestCosts {
     /// Cost of a request on an established connection.
     pub open: Vec<f64>,
     /// Cost of a new connection with one request.
@@ -94,10 +94,10 @@ pub fn time_requests(
     ways: &[(SocketAddr, &TcpListener)],
     rounds: usize,
     count: usize,
-) -> Result<Vec<Requests>> {
+) -> Result<Vec<RequestCosts>> {
     let connect = |(at, listener): (SocketAddr, &TcpListener)| -> Result<_> {
         let client =
-            TcpStream::connect_timeout(&at, PATIENCE).with_context(|| format!("no connection to {at}"))?;
+            TcpStream::connect_timeout(&at, TIMEOUT).with_context(|| format!("no connection to {at}"))?;
         Ok((listener.accept()?.0, client))
     };
     let ask = |(server, client): &mut (TcpStream, TcpStream)| -> Result<()> {
@@ -108,10 +108,10 @@ pub fn time_requests(
         Ok(client.read_exact(&mut answer)?)
     };
     clients.within(|| {
-        stay_on_one_processor()?;
-        let mut all = vec![Requests::default(); ways.len()];
+        pin_to_one_cpu()?;
+        let mut all = vec![RequestCosts::default(); ways.len()];
         for round in 0..rounds {
-            progress::part("round", round + 1, rounds);
+            progress::set_stage("round", round + 1, rounds);
             // Start each round with a different path.
             for way in (0..ways.len()).map(|turn| (turn + round) % ways.len()) {
                 let mut open = connect(ways[way])?;
@@ -127,10 +127,10 @@ pub fn time_requests(
 ///
 /// # Errors
 /// Returns an error if the kernel rejects the configuration.
-pub fn make_ends(switch: &Netns, ends: &[End]) -> Result<()> {
+pub fn create_sinks(switch: &Netns, ends: &[Sink]) -> Result<()> {
     switch.ip("link add bare0 type veth peer name bare1\nlink set bare0 up\nlink set bare1 up")?;
-    let bare = End { name: "bare".into(), port: "bare1".into(), frames: "ether type ip".into() };
-    let chain = |End { name, port, frames }: &End| {
+    let bare = Sink { name: "bare".into(), port: "bare1".into(), frames: "ether type ip".into() };
+    let chain = |Sink { name, port, frames }: &Sink| {
         format!(
             "counter {name} {{ }}\nchain {name} {{ type filter hook ingress device {port} priority 0; {frames} \
              counter name {name} drop; }}\n"
@@ -144,26 +144,26 @@ pub fn make_ends(switch: &Netns, ends: &[End]) -> Result<()> {
 ///
 /// # Errors
 /// Returns an error unless all frames arrive.
-pub fn take_turns(switch: &Netns, kinds: &mut [Kind], rounds: usize, frames: usize) -> Result<()> {
+pub fn measure_rounds(switch: &Netns, kinds: &mut [TrafficKind], rounds: usize, frames: usize) -> Result<()> {
     // Warm up first, because packets are queued or lost until neighbours are resolved.
     for kind in &*kinds {
-        let arrived = poll_until(PATIENCE, || {
-            let before = counted(switch, &kind.end)?;
+        let arrived = poll_until(TIMEOUT, || {
+            let before = read_counter(switch, &kind.end)?;
             kind.time(kind.frames.len())?;
-            Ok(counted(switch, &kind.end)? - before == kind.frames.len())
+            Ok(read_counter(switch, &kind.end)? - before == kind.frames.len())
         });
         arrived.with_context(|| format!("{}: its frames do not arrive", kind.name))?;
     }
-    stay_on_one_processor()?;
+    pin_to_one_cpu()?;
     let count = kinds.len();
     for round in 0..=rounds {
-        progress::part("round", round + 1, rounds + 1);
+        progress::set_stage("round", round + 1, rounds + 1);
         for turn in 0..count {
             // Start each round with a different kind of traffic.
             let kind = &mut kinds[(turn + round) % count];
-            let before = counted(switch, &kind.end)?;
+            let before = read_counter(switch, &kind.end)?;
             let ns = kind.time(frames)?;
-            let arrived = counted(switch, &kind.end)? - before;
+            let arrived = read_counter(switch, &kind.end)? - before;
             ensure!(arrived == frames, "{}: {arrived} of {frames} frames arrived", kind.name);
             // The first round is a warm-up.
             if round > 0 {
@@ -174,13 +174,13 @@ pub fn take_turns(switch: &Netns, kinds: &mut [Kind], rounds: usize, frames: usi
     Ok(())
 }
 
-fn counted(switch: &Netns, name: &str) -> Result<usize> {
+fn read_counter(switch: &Netns, name: &str) -> Result<usize> {
     let text = switch.run("nft", &["list", "counter", "netdev", "bench", name])?;
     let packets = text.split_whitespace().skip_while(|word| *word != "packets").nth(1);
     packets.context("no counter")?.parse().context("no number")
 }
 
-fn stay_on_one_processor() -> Result<()> {
+fn pin_to_one_cpu() -> Result<()> {
     let mut last = CpuSet::new();
     last.set(std::thread::available_parallelism()?.get() - 1)?;
     sched_setaffinity(Pid::from_raw(0), &last).context("could not stay on one processor")

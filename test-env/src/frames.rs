@@ -22,7 +22,7 @@ pub fn udp_datagram(
 
 /// Returns the source and destination MAC addresses of a frame.
 #[must_use]
-pub fn ends(frame: &[u8]) -> Option<(Mac, Mac)> {
+pub fn mac_addresses(frame: &[u8]) -> Option<(Mac, Mac)> {
     Some((*frame[6..].first_chunk()?, *frame.first_chunk()?))
 }
 
@@ -114,7 +114,7 @@ mod tests {
         let frame =
             udp_datagram(mac("02:00:00:00:00:01"), mac("02:bf:c0:00:02:35"), (from, 1), (to, 2), b"x");
         assert_eq!(addresses(&frame), Some((from, to)));
-        assert_eq!(ends(&frame).unwrap().1, mac("02:bf:c0:00:02:35"));
+        assert_eq!(mac_addresses(&frame).unwrap().1, mac("02:bf:c0:00:02:35"));
         assert_eq!(arp(&frame), None);
     }
 

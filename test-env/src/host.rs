@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use crate::agent::{Agent, binary};
 use crate::bridge::Switch;
-use crate::definition::Definition;
+use crate::config::ClusterConfig;
 use crate::netns::Netns;
 use crate::numbered::Responder;
 use crate::process::{Process, shell_code, tail};
@@ -27,7 +27,7 @@ use crate::tcp::EchoServer;
 use crate::{nameserver, topology};
 
 /// Timeout for a graceful shutdown.
-const LEAVE: Duration = Duration::from_secs(30);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A simulated host. It consists of a network namespace with an interface on the switch, a directory for its
 /// configuration and logs, and the processes that run on it.
@@ -40,11 +40,11 @@ pub struct Host {
     vips: Vec<IpAddr>,
     gossip_network: bool,
     outlives: bool,
-    programs: Mutex<Programs>,
+    programs: Mutex<Processes>,
 }
 
 #[derive(Debug, Default)]
-struct Programs {
+struct Processes {
     agent: Option<Agent>,
     nameserver: Option<Process>,
     responder: Option<Responder>,
@@ -55,7 +55,7 @@ struct Programs {
 
 /// Options for starting an agent in a non-default environment.
 #[derive(Debug, Default)]
-pub struct Surroundings {
+pub struct AgentOptions {
     /// Whether to set the machine's hostname instead of passing `--host` to the agent. The hostname can be changed
     /// later.
     pub by_machine_name: bool,
@@ -71,7 +71,7 @@ pub struct Surroundings {
 
 /// Exit code and output of a command of the binary under test.
 #[derive(Clone, Debug)]
-pub struct Ended {
+pub struct CommandOutput {
     /// Exit code, or 128 plus the signal number if the process was killed by a signal.
     pub code: i32,
     /// Standard output.
@@ -88,7 +88,7 @@ impl Host {
         number: u8,
         dir: &Path,
         switch: &Netns,
-        definition: &Definition,
+        config: &ClusterConfig,
         secret: &str,
         gossip_network: bool,
         outlives: bool,
@@ -102,13 +102,13 @@ impl Host {
             netns,
             dir,
             switch: switch.clone(),
-            vips: definition.vips.clone(),
+            vips: config.vips.clone(),
             gossip_network,
             outlives,
             programs: Mutex::default(),
         };
         host.write_secret(secret, 0o600)?;
-        fs::write(host.definition_path(), definition.to_string())?;
+        fs::write(host.config_path(), config.to_string())?;
         Ok(host)
     }
 
@@ -162,7 +162,7 @@ impl Host {
 
     /// Returns the path of the host's config file.
     #[must_use]
-    pub fn definition_path(&self) -> PathBuf {
+    pub fn config_path(&self) -> PathBuf {
         self.dir.join("cluster.yaml")
     }
 
@@ -170,8 +170,8 @@ impl Host {
     ///
     /// # Errors
     /// Returns an error if the file cannot be written.
-    pub fn write_definition(&self, definition: &Definition) -> Result<()> {
-        fs::write(self.definition_path(), definition.to_string()).context("could not write the definition")
+    pub fn write_config(&self, config: &ClusterConfig) -> Result<()> {
+        fs::write(self.config_path(), config.to_string()).context("could not write the definition")
     }
 
     /// Replaces the host's secret (32 bytes in hex) and sets the mode of the secret file.
@@ -190,7 +190,7 @@ impl Host {
     ///
     /// # Errors
     /// Returns an error if the file cannot be linked, for example because it is on another file system.
-    pub fn install_program(&self, file: &Path) -> Result<()> {
+    pub fn install_binary(&self, file: &Path) -> Result<()> {
         let (new, program) = (self.dir.join("onemac.new"), self.dir.join("onemac"));
         // Remove any leftover link first, because `rename` does nothing if both paths are links to the same file.
         let _ = fs::remove_file(&new);
@@ -205,7 +205,7 @@ impl Host {
     ///
     /// # Errors
     /// Returns an error if the binary does not exist.
-    pub fn program(&self) -> Result<PathBuf> {
+    pub fn binary_path(&self) -> Result<PathBuf> {
         let own = self.programs.lock().program.clone();
         own.map_or_else(binary, Ok)
     }
@@ -215,15 +215,15 @@ impl Host {
     /// # Errors
     /// Returns an error if an agent is already running or the binary cannot be started.
     pub fn start_agent(&self) -> Result<()> {
-        self.start_agent_in(Surroundings::default())
+        self.start_agent_with(AgentOptions::default())
     }
 
     /// Like [`Self::start_agent`], but with a custom environment.
     ///
     /// # Errors
     /// See [`Self::start_agent`].
-    pub fn start_agent_in(&self, surroundings: Surroundings) -> Result<()> {
-        let program = self.program()?;
+    pub fn start_agent_with(&self, surroundings: AgentOptions) -> Result<()> {
+        let program = self.binary_path()?;
         let mut programs = self.programs.lock();
         if let Some(agent) = &mut programs.agent
             && agent.process.is_running()
@@ -239,13 +239,13 @@ impl Host {
                 .arg("run"),
             false => command.arg(program).args(["run", "--host", &name]),
         };
-        command.arg("--config").arg(self.definition_path());
+        command.arg("--config").arg(self.config_path());
         command.arg("--run-dir").arg(self.run_dir()).env("RUST_BACKTRACE", "1");
         command.args(surroundings.arguments).envs(surroundings.environment);
         let (what, log, outlives) = ("onemac run", self.agent_log_path(), self.outlives);
         let process = match surroundings.errors {
             None => Process::start(command, what, &log, outlives)?,
-            Some(errors) => Process::start_with_errors_to(command, what, &log, errors, outlives)?,
+            Some(errors) => Process::start_with_stderr(command, what, &log, errors, outlives)?,
         };
         programs.agent = Some(Agent { process, paused: false });
         Ok(())
@@ -253,13 +253,13 @@ impl Host {
 
     /// Returns whether the agent is running and has not been suspended with SIGSTOP.
     #[must_use]
-    pub fn agent_is_living(&self) -> bool {
+    pub fn agent_is_running(&self) -> bool {
         self.programs.lock().agent.as_mut().is_some_and(|agent| !agent.paused && agent.process.is_running())
     }
 
     /// Returns the agent's exit status if it was started and has exited on its own.
     #[must_use]
-    pub fn agent_has_died(&self) -> Option<ExitStatus> {
+    pub fn agent_exit_status(&self) -> Option<ExitStatus> {
         self.programs.lock().agent.as_mut()?.process.exit_status()
     }
 
@@ -291,7 +291,7 @@ impl Host {
     /// Returns an error if no agent is running or it does not exit.
     pub fn stop_agent(&self) -> Result<ExitStatus> {
         self.signal_agent(Signal::SIGTERM)?;
-        self.wait_agent_exit(LEAVE)
+        self.wait_agent_exit(SHUTDOWN_TIMEOUT)
     }
 
     /// Waits for the agent to exit on its own.
@@ -319,12 +319,12 @@ impl Host {
     ///
     /// # Errors
     /// Returns an error if the command cannot be started.
-    pub fn onemac(&self, arguments: &[&str]) -> Result<Ended> {
+    pub fn onemac(&self, arguments: &[&str]) -> Result<CommandOutput> {
         // Kill a command that hangs, so that the test can finish and report it.
         let mut command = self.netns.command("timeout");
-        command.args(["-k", "1", "20"]).arg(self.program()?).args(arguments);
+        command.args(["-k", "1", "20"]).arg(self.binary_path()?).args(arguments);
         command.arg("--run-dir").arg(self.run_dir());
-        ended(&mut command)
+        run_to_completion(&mut command)
     }
 
     /// Returns the cluster status as seen by this host.
@@ -403,7 +403,7 @@ impl Host {
     /// # Errors
     /// Returns an error if the server is not running or rejects the zone.
     pub fn set_nameserver_answer(&self, said: &str) -> Result<()> {
-        nameserver::serve(&self.dir, said)
+        nameserver::set_txt_record(&self.dir, said)
     }
 
     /// Expires the DNS server's zone, so that it replies with SERVFAIL until it is restarted.
@@ -440,10 +440,10 @@ impl Host {
         self.programs.lock().echo.as_ref().map_or(0, EchoServer::open)
     }
 
-    /// Closes all connections on the [`crate::tcp`] server. See [`EchoServer::cut`].
-    pub fn cut_echo(&self, reset: bool) {
+    /// Closes all connections on the [`crate::tcp`] server. See [`EchoServer::close_all`].
+    pub fn close_echo_connections(&self, reset: bool) {
         if let Some(echo) = &self.programs.lock().echo {
-            echo.cut(reset);
+            echo.close_all(reset);
         }
     }
 
@@ -475,7 +475,7 @@ impl Host {
         let (had_nameserver, had_responder, had_echo) = {
             let mut programs = self.programs.lock();
             programs.agent = None;
-            let Programs { nameserver, responder, echo, .. } = &mut *programs;
+            let Processes { nameserver, responder, echo, .. } = &mut *programs;
             (nameserver.take().is_some(), responder.take().is_some(), echo.take().is_some())
         };
         // Deleting the port also deletes its veth peer. The namespace itself lingers as long as a socket in it is open.
@@ -500,7 +500,7 @@ impl Host {
     ///
     /// # Errors
     /// Returns an error if the interface does not exist.
-    pub fn pull_card(&self) -> Result<()> {
+    pub fn remove_nic(&self) -> Result<()> {
         self.switch.ip(&format!("link del {}", self.port())).map(drop)
     }
 
@@ -509,7 +509,7 @@ impl Host {
     ///
     /// # Errors
     /// Returns an error if the interface already exists.
-    pub fn put_card(&self, index: Option<u32>) -> Result<()> {
+    pub fn add_nic(&self, index: Option<u32>) -> Result<()> {
         topology::plug_host(&self.switch, &self.netns, self.number, index)
     }
 
@@ -517,8 +517,8 @@ impl Host {
     ///
     /// # Errors
     /// Returns an error if the interface does not exist or is down.
-    pub fn route_by(&self, device: &str) -> Result<()> {
-        topology::route_host(&self.netns, device)
+    pub fn restore_routes_via(&self, device: &str) -> Result<()> {
+        topology::add_default_routes(&self.netns, device)
     }
 
     /// Plugs in or unplugs the host's cable while all processes keep running.
@@ -563,10 +563,10 @@ impl Host {
 }
 
 /// Runs a command to completion. A non-zero exit code is not treated as an error.
-pub(crate) fn ended(command: &mut Command) -> Result<Ended> {
+pub(crate) fn run_to_completion(command: &mut Command) -> Result<CommandOutput> {
     let output =
         command.stdin(Stdio::null()).output().with_context(|| format!("could not start {command:?}"))?;
-    Ok(Ended {
+    Ok(CommandOutput {
         code: shell_code(output.status),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),

@@ -9,14 +9,14 @@ use serde_json::Value;
 use crate::host::Host;
 
 /// Chains that the agent adds and removes while it runs.
-const PASSING_CHAINS: [&str; 2] = ["connections", "probes"];
+const TRANSIENT_CHAINS: [&str; 2] = ["connections", "probes"];
 
 /// Returns an nft listing with the agent's transient chains and all empty lines removed.
 #[must_use]
-pub fn without_passing_chains(listing: &str) -> String {
+pub fn without_transient_chains(listing: &str) -> String {
     let mut is_within = false;
     let lasts = |line: &&str| {
-        is_within |= PASSING_CHAINS.iter().any(|name| line.starts_with(&format!("\tchain {name} {{")));
+        is_within |= TRANSIENT_CHAINS.iter().any(|name| line.starts_with(&format!("\tchain {name} {{")));
         let lasts = !is_within && !line.is_empty();
         is_within &= *line != "\t}";
         lasts
@@ -26,7 +26,7 @@ pub fn without_passing_chains(listing: &str) -> String {
 
 /// A tracked resource and its allowed growth, which is a percentage of the initial count plus a fixed amount.
 #[derive(Clone, Copy, Debug)]
-pub struct Counted {
+pub struct Resource {
     /// Name of the resource.
     pub name: &'static str,
     percent: u64,
@@ -36,33 +36,33 @@ pub struct Counted {
 /// All tracked resources, in the same order as in an [`Inventory`]. Memory is in KiB, and may grow because an allocator
 /// retains its peak usage. Thread and descriptor counts fluctuate with thread pools and with clients that are currently
 /// connected.
-pub const COUNTED: [Counted; 13] = [
-    counted("rss", 25, 8192),
-    counted("anonymous", 25, 8192),
-    counted("fds", 0, 6),
-    counted("threads", 0, 4),
-    counted("children", 0, 1),
-    counted("files", 0, 2),
-    counted("links", 0, 0),
-    counted("addresses", 0, 0),
-    counted("routes", 0, 0),
-    counted("ip-rules", 0, 0),
-    counted("nft", 0, 0),
-    counted("elements", 5, 20),
-    counted("conntrack", 0, 20),
+pub const RESOURCES: [Resource; 13] = [
+    resource("rss", 25, 8192),
+    resource("anonymous", 25, 8192),
+    resource("fds", 0, 6),
+    resource("threads", 0, 4),
+    resource("children", 0, 1),
+    resource("files", 0, 2),
+    resource("links", 0, 0),
+    resource("addresses", 0, 0),
+    resource("routes", 0, 0),
+    resource("ip-rules", 0, 0),
+    resource("nft", 0, 0),
+    resource("elements", 5, 20),
+    resource("conntrack", 0, 20),
 ];
 
-const fn counted(name: &'static str, percent: u64, more: u64) -> Counted {
-    Counted { name, percent, more }
+const fn resource(name: &'static str, percent: u64, more: u64) -> Resource {
+    Resource { name, percent, more }
 }
 
-/// A snapshot of the resources in [`COUNTED`] on one host.
-pub type Inventory = [u64; COUNTED.len()];
+/// A snapshot of the resources in [`RESOURCES`] on one host.
+pub type Inventory = [u64; RESOURCES.len()];
 
 /// Returns a message for each resource that has grown more than allowed.
 #[must_use]
-pub fn grown(before: &Inventory, now: &Inventory) -> Vec<String> {
-    let all = COUNTED.iter().zip(before).zip(now);
+pub fn find_leaks(before: &Inventory, now: &Inventory) -> Vec<String> {
+    let all = RESOURCES.iter().zip(before).zip(now);
     let more = all.filter(|((of, before), now)| **now > **before + **before * of.percent / 100 + of.more);
     more.map(|((of, before), now)| format!("{} grew from {before} to {now}", of.name)).collect()
 }
@@ -87,7 +87,9 @@ pub fn inventory(host: &Host) -> Result<Inventory> {
     let rules: Value = serde_json::from_str(&rules).context("nft's JSON")?;
     let objects = rules["nftables"].as_array().context("nft lists nothing")?;
     let passes = |object: &Value| {
-        PASSING_CHAINS.iter().any(|name| object["chain"]["name"] == *name || object["rule"]["chain"] == *name)
+        TRANSIENT_CHAINS
+            .iter()
+            .any(|name| object["chain"]["name"] == *name || object["rule"]["chain"] == *name)
     };
     // List the entries instead of using the kernel's counter, which includes connections that are about to be removed.
     let followed = host.netns().run("conntrack", &["-L"])?;
@@ -144,12 +146,12 @@ mod tests {
 
     #[test]
     fn growth_limits_apply_per_resource() {
-        let before = COUNTED.map(|counted| if counted.name == "rss" { 40_000 } else { 3 });
+        let before = RESOURCES.map(|counted| if counted.name == "rss" { 40_000 } else { 3 });
         let with = |name: &str, number| {
-            let at = COUNTED.iter().position(|counted| counted.name == name).unwrap();
+            let at = RESOURCES.iter().position(|counted| counted.name == name).unwrap();
             let mut now = before;
             now[at] = number;
-            grown(&before, &now)
+            find_leaks(&before, &now)
         };
         assert!(with("rss", 58_192).is_empty() && with("links", 3).is_empty() && with("fds", 0).is_empty());
         assert_eq!(with("rss", 58_193), ["rss grew from 40000 to 58193"]);
@@ -167,6 +169,6 @@ mod tests {
     fn listing_omits_only_transient_chains() {
         let chain = |name| format!("\tchain {name} {{ # handle 4\n\t\taccept\n\t}}\n");
         let listing = ["arrival", "probes", "known"].map(chain).join("\n");
-        assert_eq!(without_passing_chains(&listing), chain("arrival") + &chain("known"));
+        assert_eq!(without_transient_chains(&listing), chain("arrival") + &chain("known"));
     }
 }

@@ -26,7 +26,7 @@ impl Janitor {
     ///
     /// Pass `lock` if another run could use the same prefix. It is held until cleanup has finished, so that the shell
     /// never removes a later run's lab with the same name.
-    pub(crate) fn hire(prefix: &str, dir: &Path, lock: Option<File>) -> Result<Self> {
+    pub(crate) fn spawn(prefix: &str, dir: &Path, lock: Option<File>) -> Result<Self> {
         let child = Command::new("sh")
             .args(["-c", REMOVE, "onemac-lab-janitor", prefix])
             .arg(dir)
@@ -42,7 +42,7 @@ impl Janitor {
     }
 
     /// Cancels the cleanup, so that the lab keeps running after this process exits.
-    pub(crate) fn dismiss(&mut self) -> Result<()> {
+    pub(crate) fn disarm(&mut self) -> Result<()> {
         let mut input = self.child.stdin.take().context("the janitor was dismissed before")?;
         input.write_all(b"keep\n")?;
         drop(input);
@@ -76,7 +76,8 @@ pub(crate) fn lock(prefix: &str) -> Result<File> {
 /// Returns an error if the shell cannot be started.
 pub fn remove(prefix: &str) -> Result<()> {
     let dir = directory(prefix);
-    command::finish(Command::new("sh").args(["-c", REMOVE, "onemac-lab-remove", prefix]).arg(dir)).map(drop)
+    command::run_command(Command::new("sh").args(["-c", REMOVE, "onemac-lab-remove", prefix]).arg(dir))
+        .map(drop)
 }
 
 /// Returns the directory of the lab with the given prefix.

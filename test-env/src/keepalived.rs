@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
+use crate::bind_mounts::command_with_mounts;
 use crate::host::Host;
-use crate::in_place::in_place;
 use crate::process::Process;
 use crate::real_server::{GATEWAY4, RealServer};
 use crate::topology::addr;
 use crate::wait::poll_until;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Method for forwarding a service's packets to its real servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum ForwardingMethod {
     /// Direct routing to the server's MAC address. The server replies directly to the client.
     Direct,
     /// Like `Direct`, but encapsulated in another packet. Only supported with IPVS.
@@ -31,7 +31,7 @@ pub enum Way {
 
 /// The kernel subsystem that forwards packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Behind {
+pub enum Forwarder {
     /// No forwarding. The hosts serve the clients locally.
     Nothing,
     /// nftables, which selects a server by hashing the client address in the same way on both hosts.
@@ -46,9 +46,9 @@ pub struct Keepalived {
     /// Interval between the active host's VRRP advertisements. The standby host takes over after missing three.
     pub adverts: Duration,
     /// Method for forwarding packets to the real servers.
-    pub way: Way,
+    pub method: ForwardingMethod,
     /// The kernel subsystem that forwards the packets.
-    pub behind: Behind,
+    pub forwarder: Forwarder,
 }
 
 impl Keepalived {
@@ -66,13 +66,13 @@ impl Keepalived {
             host.netns()
                 .sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv4.conf.all.send_redirects", "0")])?;
             let mut text = self.text(priority);
-            let which = match self.behind {
-                Behind::Nothing => "--vrrp ",
-                Behind::Nftables => {
+            let which = match self.forwarder {
+                Forwarder::Nothing => "--vrrp ",
+                Forwarder::Nftables => {
                     host.netns().run("nft", &[&self.rules(host, servers, ports)])?;
                     "--vrrp "
                 }
-                Behind::Ipvs => {
+                Forwarder::Ipvs => {
                     text.extend(ports.map(|port| self.virtual_server(servers, port)));
                     ""
                 }
@@ -81,7 +81,7 @@ impl Keepalived {
             let script = format!(
                 "keepalived {which}--dont-fork --log-console --log-detail -f /etc/keepalived/lab.conf"
             );
-            let command = in_place(host.netns(), &dir, &["/etc/keepalived"], &script)?;
+            let command = command_with_mounts(host.netns(), &dir, &["/etc/keepalived"], &script)?;
             fs::write(dir.join("etc/keepalived/lab.conf"), text)?;
             Process::start(command, "keepalived", &dir.join("log"), false)
         });
@@ -90,9 +90,10 @@ impl Keepalived {
             Ok(host.netns().run("ip", &["-br", "address"])?.contains(&addr::VIP4.to_string()))
         };
         let forwards = |host: &Host| -> Result<bool> {
-            Ok(self.behind != Behind::Ipvs || host.netns().run("ipvsadm", &["-Sn"])?.lines().count() >= 8)
+            Ok(self.forwarder != Forwarder::Ipvs
+                || host.netns().run("ipvsadm", &["-Sn"])?.lines().count() >= 8)
         };
-        let works = poll_until(PATIENCE, || {
+        let works = poll_until(TIMEOUT, || {
             Ok(holds(&hosts[0])? && !holds(&hosts[1])? && forwards(&hosts[0])? && forwards(&hosts[1])?)
         });
         ensure!(works.is_ok(), "keepalived does not work; its log ends:\n{}", started[0].log_tail(20));
@@ -109,13 +110,13 @@ impl Keepalived {
                  priority {priority}\n advert_int {adverts}\n virtual_ipaddress {{ {address}/32 dev {device} }}\n}}\n"
             )
         };
-        let tells = match self.behind {
-            Behind::Nothing | Behind::Nftables => "",
-            Behind::Ipvs => " lvs_sync_daemon eth1 clients id 9\n",
+        let tells = match self.forwarder {
+            Forwarder::Nothing | Forwarder::Nftables => "",
+            Forwarder::Ipvs => " lvs_sync_daemon eth1 clients id 9\n",
         };
         let mut text = format!("global_defs {{\n vrrp_version 3\n{tells}}}\n");
         text += &instance("clients", "eth0", 53, addr::VIP4);
-        if self.way == Way::Gateway {
+        if self.method == ForwardingMethod::Gateway {
             text += &instance("servers", "eth1", 54, GATEWAY4);
             text += "vrrp_sync_group both {\n group {\n  clients\n  servers\n }\n}\n";
         }
@@ -123,10 +124,10 @@ impl Keepalived {
     }
 
     fn virtual_server(self, servers: &[RealServer], (protocol, port): (&str, u16)) -> String {
-        let method = match self.way {
-            Way::Direct => "DR",
-            Way::Tunnel => "TUN",
-            Way::Gateway | Way::Masqueraded => "NAT",
+        let method = match self.method {
+            ForwardingMethod::Direct => "DR",
+            ForwardingMethod::Tunnel => "TUN",
+            ForwardingMethod::Gateway | ForwardingMethod::Masqueraded => "NAT",
         };
         let servers: String =
             servers.iter().map(|server| format!(" real_server {} {port} {{ }}\n", server.v4())).collect();
@@ -151,8 +152,8 @@ impl Keepalived {
             "table ip lab {{\n chain in {{ type nat hook prerouting priority dstnat; {service} dnat to {}; }}\n",
             by_client(&|server| server.v4().to_string())
         );
-        match self.way {
-            Way::Direct | Way::Tunnel => format!(
+        match self.method {
+            ForwardingMethod::Direct | ForwardingMethod::Tunnel => format!(
                 "table netdev lab {{ chain in {{ type filter hook ingress device eth0 priority 0; \
                  ether daddr {own} {service} \
                  ether daddr set {} ether saddr set {own} fwd to eth0; }}; }}",
@@ -160,11 +161,11 @@ impl Keepalived {
             ),
             // Without this rule, a packet that a server sends before its client does would create a separate conntrack
             // entry.
-            Way::Gateway => {
+            ForwardingMethod::Gateway => {
                 translate
                     + " chain on { type filter hook forward priority 0; iifname eth1 ct state new drop; }\n}"
             }
-            Way::Masqueraded => {
+            ForwardingMethod::Masqueraded => {
                 let servers: Vec<IpAddr> = servers.iter().map(RealServer::v4).collect();
                 let to = servers.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ");
                 translate

@@ -12,22 +12,22 @@ use onemac_testkit::{command, progress};
 use serde_json::Value;
 
 use crate::bridge::Switch;
-use crate::definition::Definition;
+use crate::config::ClusterConfig;
 use crate::host::Host;
 use crate::janitor::{self, Janitor};
 use crate::netns::Netns;
-use crate::topology::{self, Bystanders};
-use crate::wait::{Hopeless, poll_until};
+use crate::topology::{self, SupportNodes};
+use crate::wait::{FatalError, poll_until};
 
 /// Timeout for a cluster to converge. It is generous because other work may be using both cores.
-const SETTLE: Duration = Duration::from_secs(60);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Describes the lab to build.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The cluster configuration. One namespace is created for each host, and the hosts must be named `h1`, `h2` and so
     /// on.
-    pub definition: Definition,
+    pub config: ClusterConfig,
     /// Whether every host has a second interface on a dedicated gossip network.
     pub gossip_network: bool,
     /// If set, a second router is placed in front of the clients, and its link to them has this MTU.
@@ -41,28 +41,28 @@ impl Plan {
     /// Returns a plan with `count` identical hosts and default settings.
     #[must_use]
     pub fn hosts(count: u8) -> Self {
-        let definition = Definition::equal_hosts(count);
-        Self { definition, gossip_network: false, narrow_mtu: None, label: None }
+        let config = ClusterConfig::equal_hosts(count);
+        Self { config, gossip_network: false, narrow_mtu: None, label: None }
     }
 
     /// Sets the lease. This is useful when a busy machine might not renew the default lease in time.
     #[must_use]
     pub fn lease(mut self, lease: &str) -> Self {
-        self.definition.lease = Some(lease.to_owned());
+        self.config.lease = Some(lease.to_owned());
         self
     }
 
     /// Sets the link mode.
     #[must_use]
     pub fn link(mut self, link: &str) -> Self {
-        self.definition.more += &format!("link: {link}\n");
+        self.config.more += &format!("link: {link}\n");
         self
     }
 
     /// Adds a dedicated gossip network.
     #[must_use]
-    pub fn gossip_apart(mut self) -> Self {
-        self.definition.gossip_apart();
+    pub fn with_gossip_network(mut self) -> Self {
+        self.config.use_gossip_network();
         self.gossip_network = true;
         self
     }
@@ -74,9 +74,9 @@ pub struct Lab {
     // The field order matters for dropping: processes are terminated first, then the janitor removes their namespaces
     // and directory.
     hosts: Vec<Host>,
-    bystanders: Bystanders,
+    bystanders: SupportNodes,
     switch: Switch,
-    definition: Definition,
+    config: ClusterConfig,
     prefix: String,
     dir: PathBuf,
     janitor: Janitor,
@@ -91,7 +91,7 @@ const NEIGHBOURS: (usize, usize) = (1024, 128);
 
 /// Gives the hosts of a large lab permanent neighbour entries for each other, which do not count towards the limit.
 /// Dynamic entries would exceed it and cause packet loss that would not occur on separate machines.
-fn introduce(hosts: &[Host]) -> Result<()> {
+fn add_static_neighbours(hosts: &[Host]) -> Result<()> {
     let (room, others) = NEIGHBOURS;
     if hosts.len() * hosts.len() <= room - others {
         return Ok(());
@@ -109,13 +109,13 @@ impl Lab {
     /// removed.
     pub fn build(plan: &Plan) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(1);
-        let hosts = plan.definition.hosts.len();
+        let hosts = plan.config.hosts.len();
         ensure!(hosts <= topology::HOSTS_MAX.into(), "a lab has addresses for {} hosts", topology::HOSTS_MAX);
         ensure!(
             nix::unistd::geteuid().is_root(),
             "the lab must run as root, because it creates network namespaces"
         );
-        progress::tell(format!("building a lab of {hosts} hosts"));
+        progress::set_message(format!("building a lab of {hosts} hosts"));
         janitor::sweep();
         let prefix = match &plan.label {
             Some(label) => format!("om-{label}-"),
@@ -127,15 +127,15 @@ impl Lab {
             // Remove any lab with this name that an earlier run kept.
             janitor::remove(&prefix)?;
         }
-        let janitor = Janitor::hire(&prefix, &dir, lock)?;
+        let janitor = Janitor::spawn(&prefix, &dir, lock)?;
         fs::create_dir_all(&dir).with_context(|| format!("could not make {}", dir.display()))?;
         // Use a tmpfs, as for `/run`. An agent blocks on I/O in its run directory, and the disk is slow just after the
         // tests have been built.
         let mount = ["-t", "tmpfs", "-o", "mode=755", "onemac-lab"];
-        command::finish(Command::new("mount").args(mount).arg(&dir))?;
+        command::run_command(Command::new("mount").args(mount).arg(&dir))?;
         let bystanders = topology::build(&prefix, plan.narrow_mtu)?;
         let mut hosts = Vec::new();
-        for (index, member) in plan.definition.hosts.iter().enumerate() {
+        for (index, member) in plan.config.hosts.iter().enumerate() {
             let number = u8::try_from(index + 1)?;
             ensure!(member.name == format!("h{number}"), "host {number} of a lab is named h{number}");
             let outlives = plan.label.is_some();
@@ -144,15 +144,15 @@ impl Lab {
                 number,
                 &dir,
                 &bystanders.switch,
-                &plan.definition,
+                &plan.config,
                 SECRET,
                 plan.gossip_network,
                 outlives,
             )?);
         }
-        introduce(&hosts)?;
+        add_static_neighbours(&hosts)?;
         let switch = Switch::new(bystanders.switch.clone());
-        Ok(Self { hosts, bystanders, switch, definition: plan.definition.clone(), prefix, dir, janitor })
+        Ok(Self { hosts, bystanders, switch, config: plan.config.clone(), prefix, dir, janitor })
     }
 
     /// Builds the lab, starts a DNS server and an agent on every host, and waits until the cluster has converged.
@@ -187,7 +187,7 @@ impl Lab {
     ///
     /// # Errors
     /// Returns an error as soon as one fails to start.
-    pub fn start_echoes(&self) -> Result<()> {
+    pub fn start_echo_servers(&self) -> Result<()> {
         self.hosts.iter().try_for_each(Host::start_echo)
     }
 
@@ -196,7 +196,7 @@ impl Lab {
     /// # Errors
     /// Returns an error as soon as one fails to start.
     pub fn start_agents(&self) -> Result<()> {
-        progress::tell("starting the agents");
+        progress::set_message("starting the agents");
         self.hosts.iter().try_for_each(Host::start_agent)
     }
 
@@ -255,8 +255,8 @@ impl Lab {
 
     /// Returns the cluster configuration.
     #[must_use]
-    pub fn definition(&self) -> &Definition {
-        &self.definition
+    pub fn config(&self) -> &ClusterConfig {
+        &self.config
     }
 
     /// Returns the name prefix shared by all namespaces of this lab.
@@ -282,7 +282,7 @@ impl Lab {
         limit: Duration,
         condition: impl FnMut() -> Result<bool>,
     ) -> Result<Duration> {
-        progress::tell(format!("waiting for: {what}"));
+        progress::set_message(format!("waiting for: {what}"));
         poll_until(limit, condition)
             .inspect_err(|error| {
                 eprintln!("Gave up waiting for: {what}: {error:#}\n{}", self.report());
@@ -295,7 +295,9 @@ impl Lab {
     /// # Errors
     /// Returns an error if that does not happen within a minute.
     pub fn wait_settled(&self) -> Result<Duration> {
-        self.wait_until("the cluster agrees and every slice has one owner", SETTLE, || self.is_settled())
+        self.wait_until("the cluster agrees and every slice has one owner", SETTLE_TIMEOUT, || {
+            self.is_settled()
+        })
     }
 
     /// Like [`Self::wait_settled`], but prints nothing on failure. Use it for a cluster that might not converge.
@@ -303,7 +305,7 @@ impl Lab {
     /// # Errors
     /// Returns an error that names the unmet condition.
     pub fn settles_within(&self, limit: Duration) -> Result<()> {
-        progress::tell("waiting for the cluster to converge");
+        progress::set_message("waiting for the cluster to converge");
         // Poll less often in a large cluster, because the agents need the CPU time to converge.
         let pause = Duration::from_millis(10) * self.hosts.len() as u32;
         let look = || {
@@ -316,11 +318,11 @@ impl Lab {
     /// Checks whether the running agents have converged. If not, the error names the unmet condition.
     fn is_settled(&self) -> Result<bool> {
         let living: BTreeSet<String> =
-            self.hosts.iter().filter(|host| host.agent_is_living()).map(Host::name).collect();
+            self.hosts.iter().filter(|host| host.agent_is_running()).map(Host::name).collect();
         for host in &self.hosts {
-            if let Some(status) = host.agent_has_died() {
+            if let Some(status) = host.agent_exit_status() {
                 let (name, log) = (host.name(), host.agent_log(10));
-                return Err(Hopeless(format!(
+                return Err(FatalError(format!(
                     "the agent of {name} has exited ({status}). The end of its log:\n{log}"
                 ))
                 .into());
@@ -359,7 +361,7 @@ impl Lab {
             owned += owned_slices(&status)?;
         }
         ensure!(views.len() == 1, "different views: {views:?}");
-        let all = u64::from(self.definition.slices);
+        let all = u64::from(self.config.slices);
         ensure!(owned == all, "{owned} slices are owned instead of {all}");
         Ok(true)
     }
@@ -371,7 +373,7 @@ impl Lab {
     /// them.
     pub fn keep(mut self) -> Result<()> {
         ensure!(self.prefix.starts_with("om-"), "only a lab with a label can be kept");
-        self.janitor.dismiss()?;
+        self.janitor.disarm()?;
         for host in self.hosts {
             host.release();
         }

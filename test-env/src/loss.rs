@@ -15,7 +15,7 @@ const GOSSIP: &str = "ip daddr != 192.0.2.53 udp dport 7946";
 
 /// The direction in which frames are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum Direction {
     /// Frames sent by the host.
     From,
     /// Frames sent to the host.
@@ -24,36 +24,36 @@ pub enum Way {
 
 /// The kind of traffic to drop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum TrafficClass {
     /// The agents' UDP datagrams.
     Gossip,
     /// All messages between agents, both gossip datagrams and frames on the service network.
-    Words,
+    AgentMessages,
     /// Every frame, as if the link were broken beyond the switch port. The host still has a carrier.
     Frames,
 }
 
 impl Switch {
     /// Drops the given percentage (1 to 100) of the frames that pass a port in one direction, until
-    /// [`Self::lose_nothing`] is called.
+    /// [`Self::clear_loss`] is called.
     ///
     /// # Errors
     /// Returns an error if the port does not exist or the percentage is out of range.
-    pub fn lose(&self, port: &str, way: Way, what: What, percent: u8) -> Result<()> {
+    pub fn inject_loss(&self, port: &str, way: Direction, what: TrafficClass, percent: u8) -> Result<()> {
         ensure!((1..=100).contains(&percent), "{percent} per cent cannot be lost");
         let last = percent - 1;
         let (chain, hook) = match way {
-            Way::From => (format!("from_{port}"), "ingress"),
-            Way::To => (format!("to_{port}"), "egress"),
+            Direction::From => (format!("from_{port}"), "ingress"),
+            Direction::To => (format!("to_{port}"), "egress"),
         };
         let mut commands = format!(
             "add table netdev {TABLE}; \
              add chain netdev {TABLE} {chain} {{ type filter hook {hook} device {port} priority 0; }}"
         );
         let matches: &[&str] = match what {
-            What::Gossip => &[GOSSIP],
-            What::Words => &[GOSSIP, "ether type 0x88b5"],
-            What::Frames => &[""],
+            TrafficClass::Gossip => &[GOSSIP],
+            TrafficClass::AgentMessages => &[GOSSIP, "ether type 0x88b5"],
+            TrafficClass::Frames => &[""],
         };
         for what in matches {
             let rule = format!("{what} numgen random mod 100 <= {last} counter drop");
@@ -66,7 +66,7 @@ impl Switch {
     ///
     /// # Errors
     /// Returns an error if none was configured.
-    pub fn lose_nothing(&self) -> Result<()> {
+    pub fn clear_loss(&self) -> Result<()> {
         self.netns().run("nft", &["delete", "table", "netdev", TABLE]).map(drop)
     }
 }

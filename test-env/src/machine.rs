@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use crate::failure::{LossOrDelay, SafetyViolation};
-use crate::watch::Stills;
+use crate::watch::StallMonitor;
 
 const MAX_ATTEMPTS: usize = 4;
 /// A CPU counts as stalled if a thread of the highest priority had to wait this long for it.
@@ -21,7 +21,7 @@ pub const RETRY_LOG: &str = "ONEMAC_RETRY_LOG";
 ///
 /// # Errors
 /// Returns the error of the last attempt.
-pub fn undisturbed<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
+pub fn retry_on_disturbance<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     for _ in 1..MAX_ATTEMPTS {
         SafetyViolation::take_recorded();
         let watch = Disturbance::watch()?;
@@ -53,13 +53,13 @@ pub(crate) fn log_retry(disturbance: &str, failure: &str) -> Result<()> {
 /// Watches the machine for stalls and packet drops, which affect every lab on it.
 #[derive(Debug)]
 pub(crate) struct Disturbance {
-    stills: Stills,
+    stills: StallMonitor,
     dropped: u64,
 }
 
 impl Disturbance {
     pub fn watch() -> Result<Self> {
-        Ok(Self { stills: Stills::watch()?, dropped: backlog_drops()? })
+        Ok(Self { stills: StallMonitor::start()?, dropped: backlog_drops()? })
     }
 
     /// Stops watching, and describes the disturbance if there was one.

@@ -52,7 +52,7 @@ pub(crate) fn start(
 }
 
 /// Reloads a running DNS server with a zone that has the given text in its TXT record.
-pub(crate) fn serve(host_dir: &Path, said: &str) -> Result<()> {
+pub(crate) fn set_txt_record(host_dir: &Path, said: &str) -> Result<()> {
     fs::write(host_dir.join("knot/zone"), zone_text(said))?;
     control(host_dir, &["--blocking", "zone-reload", ZONE])
 }

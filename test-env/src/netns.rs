@@ -47,7 +47,7 @@ impl Netns {
     /// # Errors
     /// Returns an error at the first line that fails. The message includes the whole batch and the line number.
     pub fn ip(&self, batch: &str) -> Result<String> {
-        command::finish_with_input(Command::new("ip").args(["-n", &self.name, "-batch", "-"]), batch)
+        command::run_with_input(Command::new("ip").args(["-n", &self.name, "-batch", "-"]), batch)
     }
 
     /// Returns a command that runs in this namespace, with a matching `/sys`. `ip netns exec` execs the target, so the
@@ -64,7 +64,7 @@ impl Netns {
     /// # Errors
     /// See [`crate::run`].
     pub fn run(&self, program: &str, args: &[&str]) -> Result<String> {
-        command::finish(self.command(program).args(args))
+        command::run_command(self.command(program).args(args))
     }
 }
 

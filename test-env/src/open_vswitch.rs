@@ -12,16 +12,16 @@ use crate::netns::Netns;
 use crate::process::Process;
 use crate::wait::poll_until;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Paths at which Debian's packages install these files.
-const PROGRAM: &str = "/usr/lib/openvswitch-switch/ovs-vswitchd";
+const VSWITCHD: &str = "/usr/lib/openvswitch-switch/ovs-vswitchd";
 const SCHEMA: &str = "/usr/share/openvswitch/vswitch.ovsschema";
 
 /// A running Open vSwitch with one bridge, `ovs0`. Its ports have the same names as on the lab's own bridge.
 #[derive(Debug)]
 pub struct OpenVswitch {
     dir: PathBuf,
-    programs: [Process; 2],
+    processes: [Process; 2],
 }
 
 impl OpenVswitch {
@@ -33,20 +33,20 @@ impl OpenVswitch {
         let dir = lab.dir().join("ovs");
         std::fs::create_dir(&dir)?;
         let (database, socket) = (dir.join("conf.db"), format!("unix:{}", dir.join("db.sock").display()));
-        command::finish(Command::new("ovsdb-tool").arg("create").arg(&database).arg(SCHEMA))?;
+        command::run_command(Command::new("ovsdb-tool").arg("create").arg(&database).arg(SCHEMA))?;
         let netns = lab.switch().netns();
         let mut server = netns.command("ovsdb-server");
         server.arg(&database).arg(format!("--remote=p{socket}"));
         let server = start(server, "ovsdb-server", &dir)?;
         // A hardware switch never waits for a CPU, so give this one real-time priority if that is permitted.
         let mut switch = netns.command("sh");
-        switch.args(["-c", "chrt --rr --pid 1 $$; exec \"$@\"", "ovs", PROGRAM, &socket]);
+        switch.args(["-c", "chrt --rr --pid 1 $$; exec \"$@\"", "ovs", VSWITCHD, &socket]);
         let switch = start(switch, "ovs-vswitchd", &dir)?;
-        let ovs = Self { dir, programs: [server, switch] };
+        let ovs = Self { dir, processes: [server, switch] };
         let says = |program: usize| {
-            format!("Open vSwitch does not run here:\n{}", ovs.programs[program].log_tail(20))
+            format!("Open vSwitch does not run here:\n{}", ovs.processes[program].log_tail(20))
         };
-        poll_until(PATIENCE, || Ok(ovs.dir.join("db.sock").exists())).with_context(|| says(0))?;
+        poll_until(TIMEOUT, || Ok(ovs.dir.join("db.sock").exists())).with_context(|| says(0))?;
         let ports: Vec<String> =
             lab.hosts().iter().map(|host| host.port()).chain(["router".into(), "lan".into()]).collect();
         let make = "init -- add-br ovs0 -- set bridge ovs0 datapath_type=netdev";
@@ -56,7 +56,7 @@ impl OpenVswitch {
         // Disable checksum offload, because veth interfaces leave checksums incomplete and this datapath does not fill
         // them in.
         let machines = lab.hosts().iter().map(|host| host.netns()).chain([lab.router(), lab.neighbour()]);
-        machines.into_iter().try_for_each(complete_checksums)?;
+        machines.into_iter().try_for_each(disable_checksum_offload)?;
         Ok(ovs)
     }
 
@@ -67,18 +67,18 @@ impl OpenVswitch {
     pub fn configure(&self, words: &str) -> Result<String> {
         let mut vsctl = Command::new("ovs-vsctl");
         vsctl.arg(format!("--db=unix:{}", self.dir.join("db.sock").display()));
-        vsctl.arg(format!("--timeout={}", PATIENCE.as_secs()));
-        command::finish(vsctl.args(words.split_whitespace()))
+        vsctl.arg(format!("--timeout={}", TIMEOUT.as_secs()));
+        command::run_command(vsctl.args(words.split_whitespace()))
     }
 
     /// Enables or disables flooding to a port.
     ///
     /// # Errors
     /// Returns an error if the port does not exist.
-    pub fn flood(&self, port: &str, on: bool) -> Result<()> {
+    pub fn set_flooding(&self, port: &str, on: bool) -> Result<()> {
         let bridge = format!("unix:{}", self.dir.join("ovs0.mgmt").display());
         let action = if on { "flood" } else { "no-flood" };
-        command::finish(Command::new("ovs-ofctl").args(["mod-port", &bridge, port, action])).map(drop)
+        command::run_command(Command::new("ovs-ofctl").args(["mod-port", &bridge, port, action])).map(drop)
     }
 }
 
@@ -90,6 +90,6 @@ fn start(mut program: Command, name: &str, dir: &Path) -> Result<Process> {
     Process::start(program, name, &dir.join(format!("{name}.log")), false)
 }
 
-fn complete_checksums(machine: &Netns) -> Result<()> {
+fn disable_checksum_offload(machine: &Netns) -> Result<()> {
     machine.run("ethtool", &["-K", "eth0", "tx", "off"]).map(drop)
 }

@@ -63,14 +63,14 @@ impl Scenario {
     pub fn prepare(self, lab: &Lab) -> Result<()> {
         const LIMIT: &str = "limit rate over 1/second burst 5 packets drop";
         match self {
-            Self::RouterLimitsPing => router_filters(
+            Self::RouterLimitsPing => add_router_filter(
                 lab,
                 "inet",
                 &format!("icmp type echo-request {LIMIT}; icmpv6 type echo-request {LIMIT}"),
             ),
             Self::RouterLimitsArp => {
-                router_filters(lab, "arp", &format!("arp operation request {LIMIT}"))?;
-                router_filters(lab, "inet", &format!("icmpv6 type nd-neighbor-solicit {LIMIT}"))
+                add_router_filter(lab, "arp", &format!("arp operation request {LIMIT}"))?;
+                add_router_filter(lab, "inet", &format!("icmpv6 type nd-neighbor-solicit {LIMIT}"))
             }
             Self::NeighbourUnplugged => lab.hosts().iter().try_for_each(|host| {
                 let known =
@@ -86,7 +86,7 @@ impl Scenario {
     pub fn clients(self, lab: &Lab) -> Prober {
         match self {
             Self::NeighbourUnplugged => {
-                Prober::at(lab.neighbour(), neighbour_v4(10).into_iter().map(Into::into).collect())
+                Prober::with_clients(lab.neighbour(), neighbour_v4(10).into_iter().map(Into::into).collect())
             }
             _ => Prober::new(lab.clients(), 10, 0),
         }
@@ -107,7 +107,7 @@ impl Scenario {
         match self {
             Self::PowerCut | Self::RouterLimitsPing | Self::RouterLimitsArp => power_cut(),
             Self::RouterStopsPing => {
-                router_filters(lab, "inet", "icmp type echo-request drop; icmpv6 type echo-request drop")?;
+                add_router_filter(lab, "inet", "icmp type echo-request drop; icmpv6 type echo-request drop")?;
                 power_cut()
             }
             Self::NeighbourUnplugged => lab.switch().set_port("router", false).and_then(|()| power_cut()),
@@ -117,10 +117,10 @@ impl Scenario {
                 reboot(&|| Ok(()))
             }
             Self::RouterAndHostFail => reboot(&power_cut),
-            Self::StopsReceiving => switch_drops(lab, "oifname h1"),
-            Self::StopsSending => switch_drops(lab, "iifname h1"),
-            Self::ReceivesLittle => switch_drops(lab, "oifname h1 numgen random mod 100 >= 3"),
-            Self::ReceivesOnlyArp => switch_drops(lab, "oifname h1 ether type != arp"),
+            Self::StopsReceiving => drop_at_switch(lab, "oifname h1"),
+            Self::StopsSending => drop_at_switch(lab, "iifname h1"),
+            Self::ReceivesLittle => drop_at_switch(lab, "oifname h1 numgen random mod 100 >= 3"),
+            Self::ReceivesOnlyArp => drop_at_switch(lab, "oifname h1 ether type != arp"),
         }
     }
 }
@@ -129,14 +129,14 @@ impl Scenario {
 ///
 /// # Errors
 /// Returns an error if nft rejects the rule.
-pub fn switch_drops(lab: &Lab, frames: &str) -> Result<()> {
+pub fn drop_at_switch(lab: &Lab, frames: &str) -> Result<()> {
     let rules = format!(
         "table bridge fault {{ chain forward {{ type filter hook forward priority 0; {frames} drop; }}; }}"
     );
     lab.switch().netns().run("nft", &[&rules]).map(drop)
 }
 
-fn router_filters(lab: &Lab, family: &str, rules: &str) -> Result<()> {
+fn add_router_filter(lab: &Lab, family: &str, rules: &str) -> Result<()> {
     let table =
         format!("table {family} police {{ chain input {{ type filter hook input priority 0; {rules}; }}; }}");
     lab.router().run("nft", &[&table]).map(drop)

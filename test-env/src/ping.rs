@@ -78,7 +78,7 @@ impl Pinger {
     ///
     /// # Errors
     /// Returns an error that lists the sequence numbers of the offending requests.
-    pub fn ensure_undisturbed(mut self) -> Result<()> {
+    pub fn ensure_answered_once(mut self) -> Result<()> {
         self.process.signal(Signal::SIGINT)?;
         self.process.wait_exit(Duration::from_secs(10))?;
         let text = std::fs::read_to_string(&self.log)?;

@@ -31,14 +31,14 @@ impl Process {
     /// Returns an error if the log cannot be opened or the process cannot be started.
     pub fn start(command: Command, what: &str, log: &Path, outlives: bool) -> Result<Self> {
         let errors = open_log(log)?;
-        Self::start_with_errors_to(command, what, log, errors.into(), outlives)
+        Self::start_with_stderr(command, what, log, errors.into(), outlives)
     }
 
     /// Like [`Self::start`], but sends standard error to `errors`.
     ///
     /// # Errors
     /// See [`Self::start`].
-    pub fn start_with_errors_to(
+    pub fn start_with_stderr(
         mut command: Command,
         what: &str,
         log: &Path,

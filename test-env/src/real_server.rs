@@ -9,18 +9,18 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 
-use crate::host::{Host, ended};
-use crate::in_place::in_place;
+use crate::bind_mounts::command_with_mounts;
+use crate::host::{Host, run_to_completion};
 use crate::lab::Lab;
 use crate::netns::Netns;
 use crate::process::Process;
 use crate::topology::{addr, plug_machine};
 use crate::wait::poll_until;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The nginx configuration. It responds with the server's name, and at `/load` with the text set by
-/// [`RealServer::say_load`].
+/// [`RealServer::set_load`].
 const NGINX: &str = "user root;
 worker_processes 1;
 error_log stderr;
@@ -70,7 +70,7 @@ impl RealServer {
     ///
     /// # Errors
     /// Returns an error if any step of the setup fails.
-    pub fn start_behind(lab: &Lab, number: u8) -> Result<Self> {
+    pub fn start_behind_directors(lab: &Lab, number: u8) -> Result<Self> {
         Self::plug(lab, number, true)
     }
 
@@ -96,7 +96,7 @@ impl RealServer {
     ///
     /// # Errors
     /// Returns an error if the kernel rejects the configuration.
-    pub fn hold_vips(&self) -> Result<()> {
+    pub fn assign_vips(&self) -> Result<()> {
         self.netns
             .sysctl(&[("net.ipv4.conf.all.arp_ignore", "1"), ("net.ipv4.conf.all.arp_announce", "2")])?;
         let (v4, v6) = (addr::VIP4, addr::VIP6);
@@ -110,10 +110,10 @@ impl RealServer {
     /// Returns an error if the command fails.
     pub fn prepare(&self, host: &Host, service: &str) -> Result<()> {
         let run_dir = self.dir.join("run");
-        let mut command = self.netns.command(&host.program()?.display().to_string());
-        command.args(["realserver", "apply"]).arg(host.definition_path());
+        let mut command = self.netns.command(&host.binary_path()?.display().to_string());
+        command.args(["realserver", "apply"]).arg(host.config_path());
         command.args(["--service", service, "--run-dir"]).arg(run_dir);
-        let ended = ended(&mut command)?;
+        let ended = run_to_completion(&mut command)?;
         ensure!(ended.code == 0, "onemac realserver on {}: {}", self.name(), ended.stderr);
         Ok(())
     }
@@ -160,11 +160,15 @@ impl RealServer {
     /// Returns an error if the web server fails to start.
     pub fn start_web(&mut self) -> Result<()> {
         let script = "nginx -c /etc/nginx/lab.conf -g 'daemon off;'";
-        let command =
-            in_place(&self.netns, &self.dir, &["/etc/nginx", "/var/lib/nginx", "/var/log/nginx"], script)?;
+        let command = command_with_mounts(
+            &self.netns,
+            &self.dir,
+            &["/etc/nginx", "/var/lib/nginx", "/var/log/nginx"],
+            script,
+        )?;
         fs::write(self.dir.join("etc/nginx/lab.conf"), NGINX.replace("NAME", &self.name()))?;
         let mut process = Process::start(command, "nginx", &self.dir.join("log"), false)?;
-        let listening = poll_until(PATIENCE, || {
+        let listening = poll_until(TIMEOUT, || {
             let sockets = self.netns.run("ss", &["-Hlnt", "( sport = 80 or sport = 8080 )"])?;
             Ok(!process.is_running() || sockets.lines().count() >= 4)
         });
@@ -182,7 +186,7 @@ impl RealServer {
     ///
     /// # Errors
     /// Returns an error if the file cannot be written.
-    pub fn say_load(&self, load: &str) -> Result<()> {
+    pub fn set_load(&self, load: &str) -> Result<()> {
         Ok(fs::write(self.dir.join("etc/nginx/load"), load)?)
     }
 
@@ -191,7 +195,7 @@ impl RealServer {
     ///
     /// # Errors
     /// Returns an error if the web server is not running.
-    pub fn hang_web(&self, hangs: bool) -> Result<()> {
+    pub fn set_web_suspended(&self, hangs: bool) -> Result<()> {
         let signal = if hangs { Signal::SIGSTOP } else { Signal::SIGCONT };
         self.web.as_ref().context("no web server runs")?.signal_all(signal)
     }
@@ -203,7 +207,7 @@ impl RealServer {
     pub fn stop_web(&mut self) -> Result<()> {
         if let Some(mut process) = self.web.take() {
             process.signal(Signal::SIGKILL)?;
-            process.wait_exit(PATIENCE)?;
+            process.wait_exit(TIMEOUT)?;
         }
         Ok(())
     }

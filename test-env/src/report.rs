@@ -27,7 +27,7 @@ impl Lab {
 fn host_report(text: &mut String, host: &Host) {
     let name = host.name();
     let netns = host.netns();
-    let living = if host.agent_is_living() { "agent running" } else { "agent not running" };
+    let living = if host.agent_is_running() { "agent running" } else { "agent not running" };
     section(
         text,
         &format!("{name}: nft list ruleset ({living})"),

@@ -105,7 +105,7 @@ fn serve_connection(mut stream: TcpStream, name: &str) -> Result<()> {
 ///
 /// # Errors
 /// Returns an error if no reply arrives within `patience`, or if a duplicate reply arrives.
-pub fn ask_udp(
+pub fn query_udp(
     netns: &Netns,
     client: IpAddr,
     server: SocketAddr,

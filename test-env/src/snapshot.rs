@@ -17,7 +17,7 @@ pub struct Snapshot {
 }
 
 /// The interface that onemac owns. Lines that mention it are excluded.
-const DEVICE: &str = "onemac0";
+const INTERFACE: &str = "onemac0";
 
 /// Sysctls that are counters or timers rather than configuration.
 const VOLATILE: &[&str] = &[
@@ -56,7 +56,7 @@ impl Snapshot {
         ] {
             items.insert(
                 what.to_owned(),
-                own_lines(&netns.run("ip", &arguments.split(' ').collect::<Vec<_>>())?),
+                normalise_listing(&netns.run("ip", &arguments.split(' ').collect::<Vec<_>>())?),
             );
         }
         netns.within(|| {
@@ -112,7 +112,8 @@ impl Snapshot {
             if before != after {
                 let show = |value: Option<&String>, other: Option<&String>| {
                     let Some(value) = value else { return "nothing".to_owned() };
-                    let is_shared = |line: &&str| other.is_some_and(|text| text.lines().any(|it| it == *line));
+                    let is_shared =
+                        |line: &&str| other.is_some_and(|text| text.lines().any(|it| it == *line));
                     let own: Vec<&str> = value.lines().filter(|line| !is_shared(line)).collect();
                     if own.is_empty() { "(no additional lines)".to_owned() } else { own.join("\n") }
                 };
@@ -136,10 +137,10 @@ impl Snapshot {
 
 /// Removes the lines about onemac's interface, and counters that change on their own. Interface indexes are kept,
 /// because they reveal whether an interface was deleted and recreated.
-fn own_lines(text: &str) -> String {
+fn normalise_listing(text: &str) -> String {
     let mut lines: Vec<String> = text
         .lines()
-        .filter(|line| !line.contains(DEVICE))
+        .filter(|line| !line.contains(INTERFACE))
         .map(|line| {
             // An address may still be tentative when the first snapshot is taken.
             let mut words: Vec<&str> = line.split_whitespace().filter(|word| *word != "tentative").collect();
@@ -177,7 +178,7 @@ fn read_tree(dir: &Path, items: &mut BTreeMap<String, String>) {
     for entry in entries.flatten() {
         let path = entry.path();
         let name = path.display().to_string();
-        if VOLATILE.iter().any(|volatile| name.ends_with(volatile)) || name.ends_with(DEVICE) {
+        if VOLATILE.iter().any(|volatile| name.ends_with(volatile)) || name.ends_with(INTERFACE) {
             continue;
         }
         if path.is_dir() {
@@ -196,7 +197,7 @@ mod tests {
     #[test]
     fn omits_own_interface_and_lifetimes() {
         let text = "2: eth0 inet6 fe80::1/64 scope link valid_lft 10sec preferred_lft 5sec\n9: onemac0 inet 192.0.2.53/32";
-        assert_eq!(own_lines(text), "2: eth0 inet6 fe80::1/64 scope link");
+        assert_eq!(normalise_listing(text), "2: eth0 inet6 fe80::1/64 scope link");
     }
 
     #[test]

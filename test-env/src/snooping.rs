@@ -41,7 +41,7 @@ impl Switch {
                 }}
             }}"
         );
-        command::finish_with_input(self.netns().command("nft").args(["-f", "-"]), &rules).map(drop)
+        command::run_with_input(self.netns().command("nft").args(["-f", "-"]), &rules).map(drop)
     }
 
     /// Returns the ports that receive the group's frames.

@@ -31,7 +31,7 @@ impl Terminal {
         poll_until(Duration::from_secs(30), || Ok(terminal.socket.exists()))?;
         let mut session = terminal.tmux(&["new-session", "-d", "-x", "80", "-y", "24"]);
         session.arg(program.get_program()).args(program.get_args());
-        command::finish(&mut session)?;
+        command::run_command(&mut session)?;
         Ok(terminal)
     }
 
@@ -40,7 +40,7 @@ impl Terminal {
     /// # Errors
     /// Returns an error if the command has exited.
     pub fn text(&self) -> Result<String> {
-        command::finish(&mut self.tmux(&["capture-pane", "-p"])).context("the program has ended")
+        command::run_command(&mut self.tmux(&["capture-pane", "-p"])).context("the program has ended")
     }
 
     /// Sends key presses, using tmux's key names such as `q`, `Down` and `Enter`.
@@ -48,7 +48,7 @@ impl Terminal {
     /// # Errors
     /// Returns an error if the command has exited.
     pub fn press(&self, keys: &[&str]) -> Result<()> {
-        command::finish(self.tmux(&["send-keys"]).args(keys)).map(drop)
+        command::run_command(self.tmux(&["send-keys"]).args(keys)).map(drop)
     }
 
     fn tmux(&self, arguments: &[&str]) -> Command {

@@ -32,7 +32,7 @@ pub mod addr {
     /// The cluster MAC address that `mac: auto` derives from [`VIP4`] in unicast link mode.
     pub const CLUSTER_MAC: &str = "02:bf:c0:00:02:35";
     /// The link modes in which the cluster MAC is a multicast address.
-    pub const GROUP_MODES: [&str; 2] = ["multicast", "igmp"];
+    pub const MULTICAST_MODES: [&str; 2] = ["multicast", "igmp"];
     /// Returns the cluster MAC address for the given link mode.
     #[must_use]
     pub fn cluster_mac(link: &str) -> &'static str {
@@ -113,7 +113,7 @@ pub fn neighbour_v6(count: u8) -> Vec<Ipv6Addr> {
 
 /// Sysctls for machines that are not cluster hosts. They make addresses usable immediately, avoid background traffic,
 /// and disable rate limiting of the ICMP errors that tests wait for.
-const BYSTANDER: &[(&str, &str)] = &[
+const SUPPORT_NODE_SYSCTLS: &[(&str, &str)] = &[
     ("net.ipv6.conf.all.accept_dad", "0"),
     ("net.ipv6.conf.default.accept_dad", "0"),
     ("net.ipv6.conf.default.accept_ra", "0"),
@@ -138,11 +138,11 @@ const HOST: &[(&str, &str)] = &[
 ];
 
 /// Sysctls that restore the usual defaults for interfaces that are added later.
-const HOST_AFTERWARDS: &[(&str, &str)] = &[("net.ipv6.conf.default.accept_dad", "1")];
+const HOST_LATE_SYSCTLS: &[(&str, &str)] = &[("net.ipv6.conf.default.accept_dad", "1")];
 
 /// The machines that are not cluster hosts.
 #[derive(Debug)]
-pub(crate) struct Bystanders {
+pub(crate) struct SupportNodes {
     pub switch: Netns,
     pub router: Netns,
     pub far_router: Option<Netns>,
@@ -151,19 +151,19 @@ pub(crate) struct Bystanders {
 }
 
 /// Creates the switch, the routers, the clients and the neighbour.
-pub(crate) fn build(prefix: &str, narrow_mtu: Option<u16>) -> Result<Bystanders> {
+pub(crate) fn build(prefix: &str, narrow_mtu: Option<u16>) -> Result<SupportNodes> {
     let switch = Netns::create(&format!("{prefix}switch"))?;
     // Disable IP on the bridge itself, so that the segment carries only the machines' frames.
     switch.sysctl(&[("net.ipv6.conf.default.disable_ipv6", "1")])?;
     switch.ip("link add br0 type bridge\nlink set br0 up\nlink add br1 type bridge\nlink set br1 up")?;
-    bridge_alone(&switch)?;
+    disable_bridge_netfilter(&switch)?;
 
-    let router = bystander(prefix, "router")?;
+    let router = create_support_node(prefix, "router")?;
     router.sysctl(FORWARDING)?;
     plug(&switch, "router", &router, addr::ROUTER_MAC, None)?;
     router.ip("addr add 192.0.2.1/24 dev eth0\naddr add 2001:db8:0:1::1/64 dev eth0 nodad")?;
 
-    let neighbour = bystander(prefix, "lan")?;
+    let neighbour = create_support_node(prefix, "lan")?;
     plug(&switch, "lan", &neighbour, addr::NEIGHBOUR_MAC, None)?;
     neighbour.ip("addr add 192.0.2.200/24 dev eth0\naddr add 2001:db8:0:1::200/64 dev eth0 nodad\n\
                   route add default via 192.0.2.1\nroute add default via 2001:db8:0:1::1")?;
@@ -173,7 +173,7 @@ pub(crate) fn build(prefix: &str, narrow_mtu: Option<u16>) -> Result<Bystanders>
         neighbour_v6(NEIGHBOURS).into_iter().map(|address| format!("addr add {address}/64 dev eth0 nodad\n"));
     neighbour.ip(&more.chain(more6).collect::<String>())?;
 
-    let clients = bystander(prefix, "client")?;
+    let clients = create_support_node(prefix, "client")?;
     clients.sysctl(&[("net.ipv6.ip_nonlocal_bind", "1")])?;
     // Local routes give the client machine every address in these ranges without configuring each one.
     clients.ip("route add local 198.18.0.0/22 dev lo\nroute add local 2001:db8:100::/64 dev lo")?;
@@ -184,7 +184,7 @@ pub(crate) fn build(prefix: &str, narrow_mtu: Option<u16>) -> Result<Bystanders>
             None
         }
         Some(mtu) => {
-            let far = bystander(prefix, "far")?;
+            let far = create_support_node(prefix, "far")?;
             far.sysctl(FORWARDING)?;
             join(&router, &far, None, "203.0.113", "2001:db8:0:2")?;
             join(&far, &clients, Some(mtu), "198.51.100", "2001:db8:0:3")?;
@@ -194,12 +194,12 @@ pub(crate) fn build(prefix: &str, narrow_mtu: Option<u16>) -> Result<Bystanders>
             Some(far)
         }
     };
-    Ok(Bystanders { switch, router, far_router, clients, neighbour })
+    Ok(SupportNodes { switch, router, far_router, clients, neighbour })
 }
 
 /// Stops br_netfilter, if it is loaded, from passing bridged frames to the IP firewall hooks. A real switch has no such
 /// hooks, and they account for a quarter of the cost of a flooded packet.
-fn bridge_alone(switch: &Netns) -> Result<()> {
+fn disable_bridge_netfilter(switch: &Netns) -> Result<()> {
     switch.within(|| {
         for family in ["arp", "ip", "ip6"] {
             let path = format!("/proc/sys/net/bridge/bridge-nf-call-{family}tables");
@@ -211,9 +211,9 @@ fn bridge_alone(switch: &Netns) -> Result<()> {
     })
 }
 
-fn bystander(prefix: &str, role: &str) -> Result<Netns> {
+fn create_support_node(prefix: &str, role: &str) -> Result<Netns> {
     let netns = Netns::create(&format!("{prefix}{role}"))?;
-    netns.sysctl(BYSTANDER)?;
+    netns.sysctl(SUPPORT_NODE_SYSCTLS)?;
     Ok(netns)
 }
 
@@ -232,7 +232,7 @@ pub(crate) fn build_host(switch: &Netns, name: &str, number: u8, gossip_network:
             "link set eth1 up\naddr add {v4}/24 dev eth1\naddr add 2001:db8:77::{number}/64 dev eth1 nodad"
         ))?;
     }
-    netns.sysctl(HOST_AFTERWARDS)?;
+    netns.sysctl(HOST_LATE_SYSCTLS)?;
     Ok(netns)
 }
 
@@ -241,12 +241,12 @@ pub(crate) fn plug_host(switch: &Netns, netns: &Netns, number: u8, index: Option
     plug(switch, &port(number), netns, &host_mac(number), index)?;
     let (v4, v6) = (host_v4(number), host_v6(number));
     netns.ip(&format!("addr add {v4}/24 dev eth0\naddr add {v6}/64 dev eth0 nodad"))?;
-    route_host(netns, "eth0")?;
-    make_room(netns, "eth0")
+    add_default_routes(netns, "eth0")?;
+    enlarge_neighbour_queue(netns, "eth0")
 }
 
 /// Adds a host's default routes, which are lost whenever its interface goes down.
-pub(crate) fn route_host(netns: &Netns, device: &str) -> Result<()> {
+pub(crate) fn add_default_routes(netns: &Netns, device: &str) -> Result<()> {
     let (v4, v6) = (addr::ROUTER4, addr::ROUTER6);
     netns
         .ip(&format!(
@@ -279,7 +279,7 @@ fn plug(switch: &Netns, port: &str, machine: &Netns, mac: &str, index: Option<u3
 
 /// Connects an additional machine to the LAN through its eth0.
 pub(crate) fn plug_machine(switch: &Netns, machine: &Netns, port: &str, mac: &str) -> Result<()> {
-    machine.sysctl(BYSTANDER)?;
+    machine.sysctl(SUPPORT_NODE_SYSCTLS)?;
     plug(switch, port, machine, mac, None)
 }
 
@@ -289,7 +289,7 @@ pub(crate) fn plug_machine(switch: &Netns, machine: &Netns, port: &str, mac: &st
 /// Do not use this on the router's LAN interface. The router floods all queued packets at once, and all copies must fit
 /// into one CPU's backlog of 1,000 packets (net.core.netdev_max_backlog), which is a machine-wide setting that the lab
 /// does not control.
-fn make_room(netns: &Netns, device: &str) -> Result<()> {
+fn enlarge_neighbour_queue(netns: &Netns, device: &str) -> Result<()> {
     ["ipv4", "ipv6"].iter().try_for_each(|family| {
         netns.sysctl(&[(&format!("net.{family}.neigh.{device}.unres_qlen_bytes"), "4194304")])
     })
@@ -305,8 +305,8 @@ fn join(near: &Netns, far: &Netns, mtu: Option<u16>, v4: &str, v6: &str) -> Resu
          route add 198.18.0.0/22 via {v4}.2",
         far = far.name()
     ))?;
-    make_room(near, "eth1")?;
-    make_room(far, "eth0")?;
+    enlarge_neighbour_queue(near, "eth1")?;
+    enlarge_neighbour_queue(far, "eth0")?;
     // A low-MTU link simulates a bottleneck further along the path. A real client would not know that MTU, so this one
     // advertises the normal Ethernet MSS.
     let [size4, size6] = if mtu.is_empty() { ["", ""] } else { [" advmss 1460", " advmss 1440"] };

@@ -16,18 +16,18 @@ const STEP_MAX: Duration = Duration::from_millis(100);
 
 /// An error indicating that a condition can never become true. [`poll_until`] returns it immediately.
 #[derive(Debug)]
-pub struct Hopeless(pub String);
+pub struct FatalError(pub String);
 
-impl fmt::Display for Hopeless {
+impl fmt::Display for FatalError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Hopeless {}
+impl std::error::Error for FatalError {}
 
 /// Polls until the condition holds, and returns how long that took. A check that fails is retried, unless its error is
-/// [`Hopeless`] or a [`SafetyViolation`].
+/// [`FatalError`] or a [`SafetyViolation`].
 ///
 /// # Errors
 /// Returns either of those two errors immediately. After `limit`, returns a timeout error that includes the error from
@@ -37,7 +37,7 @@ pub fn poll_until(limit: Duration, mut condition: impl FnMut() -> Result<bool>) 
     loop {
         match condition() {
             Ok(true) => return Ok(start.elapsed()),
-            Err(error) if error.is::<Hopeless>() || error.is::<SafetyViolation>() => return Err(error),
+            Err(error) if error.is::<FatalError>() || error.is::<SafetyViolation>() => return Err(error),
             _ if start.elapsed() <= limit => {}
             Ok(false) => bail!("timed out after {limit:?}"),
             Err(error) => bail!("timed out after {limit:?}; the last check failed: {error:#}"),
@@ -72,7 +72,7 @@ mod tests {
         let mut looks = 0;
         let look = || {
             looks += 1;
-            Err(Hopeless("dead".to_owned()).into())
+            Err(FatalError("dead".to_owned()).into())
         };
         assert!(poll_until(Duration::from_secs(600), look).is_err());
         assert_eq!(looks, 1);

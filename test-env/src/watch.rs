@@ -12,38 +12,38 @@ use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 
 use crate::host::Host;
-use crate::numbered::{BEFORE_AGENTS, be_urgent};
+use crate::numbered::{PRIORITY_ABOVE_AGENTS, set_realtime_priority};
 
 /// Counts of problems in the agents' logs, found by matching the message text.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Signs {
+pub struct ProblemCounts {
     /// Number of times a host was declared down.
-    pub deaths: usize,
+    pub hosts_down: usize,
     /// Number of leases that expired because they were not confirmed in time.
-    pub lapses: usize,
+    pub lease_expiries: usize,
     /// Number of times an agent was stalled for the duration of its lease.
     pub stalls: usize,
     /// Number of times a host released its slices because it detected no VIP traffic or no replies from its peers.
-    pub yields: usize,
+    pub slice_releases: usize,
 }
 
 // Log messages that identify each problem. The first entry is the current wording, and the second is from release
 // 0.2.0.
-const DEATH: [&str; 2] = [" is down: no heartbeat for ", " is gone: silent for "];
-const LAPSE: [&str; 2] = ["the lease expired because", "so the kernel stopped accepting"];
+const HOST_DOWN: [&str; 2] = [" is down: no heartbeat for ", " is gone: silent for "];
+const LEASE_EXPIRED: [&str; 2] = ["the lease expired because", "so the kernel stopped accepting"];
 const STALL: [&str; 2] = ["the agent was stalled for ", "this process did not run for "];
 const NO_TRAFFIC: [&str; 2] =
     ["VIP traffic reaches other hosts but not this one", "clients do not reach this host, though"];
 const NO_REPLIES: [&str; 2] = ["too few cluster hosts respond", "that were asked answer this host any more"];
 
-impl Signs {
+impl ProblemCounts {
     /// Counts the problem that this log line reports, if any.
-    pub fn note(&mut self, line: &str) {
+    pub fn record_line(&mut self, line: &str) {
         let count = |wordings: [&str; 2]| usize::from(wordings.iter().any(|words| line.contains(words)));
-        self.deaths += count(DEATH);
-        self.lapses += count(LAPSE);
+        self.hosts_down += count(HOST_DOWN);
+        self.lease_expiries += count(LEASE_EXPIRED);
         self.stalls += count(STALL);
-        self.yields += count(NO_TRAFFIC) + count(NO_REPLIES);
+        self.slice_releases += count(NO_TRAFFIC) + count(NO_REPLIES);
     }
 }
 
@@ -68,17 +68,17 @@ pub fn logged_since(host: &Host, length: usize) -> Result<Vec<String>> {
 /// Detects stalls by measuring how late a 1 ms sleep wakes up on each CPU. The threads run at a higher priority than
 /// all ordinary processes.
 #[derive(Debug)]
-pub struct Stills {
+pub struct StallMonitor {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Duration>>,
 }
 
-impl Stills {
+impl StallMonitor {
     /// Starts measuring.
     ///
     /// # Errors
     /// Returns an error if the available CPUs cannot be determined.
-    pub fn watch() -> Result<Self> {
+    pub fn start() -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let ours = sched_getaffinity(Pid::from_raw(0))?;
         let processors = (0..CpuSet::count()).filter(|n| ours.is_set(*n).unwrap_or(false));
@@ -88,7 +88,7 @@ impl Stills {
                 let mut only = CpuSet::new();
                 // If pinning fails, the thread may measure a different CPU.
                 let _ = only.set(processor).and_then(|()| sched_setaffinity(Pid::from_raw(0), &only));
-                be_urgent(BEFORE_AGENTS);
+                set_realtime_priority(PRIORITY_ABOVE_AGENTS);
                 let mut longest = Duration::ZERO;
                 while !stop.load(Ordering::Relaxed) {
                     let before = Instant::now();
@@ -121,7 +121,7 @@ impl Stills {
 ///
 /// # Errors
 /// Returns an error if the caller is not root.
-pub fn be_nice(niceness: i32) -> Result<()> {
+pub fn set_niceness(niceness: i32) -> Result<()> {
     // SAFETY: The system call takes only integer arguments. An ID of 0 refers to the calling thread.
     let status = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, niceness) };
     if status != 0 {
@@ -132,21 +132,21 @@ pub fn be_nice(niceness: i32) -> Result<()> {
 
 /// Cumulative CPU time of a process.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Usage {
+pub struct CpuUsage {
     /// Time spent running.
     pub ran: Duration,
     /// Time spent runnable but waiting for a CPU.
     pub waited: Duration,
 }
 
-impl Usage {
+impl CpuUsage {
     /// Reads the CPU time of all threads of a process from the scheduler's statistics (schedstat in proc(5), in
     /// nanoseconds).
     ///
     /// # Errors
     /// Returns an error if the process does not exist.
-    pub fn of(pid: Pid) -> Result<Self> {
-        let mut usage = Usage::default();
+    pub fn for_process(pid: Pid) -> Result<Self> {
+        let mut usage = CpuUsage::default();
         for task in fs::read_dir(format!("/proc/{pid}/task"))? {
             // The thread may have exited in the meantime.
             let Ok(text) = fs::read_to_string(task?.path().join("schedstat")) else { continue };
@@ -163,14 +163,14 @@ impl Usage {
     ///
     /// # Errors
     /// Returns an error if the host has no agent.
-    pub fn of_agent(host: &Host) -> Result<Self> {
-        Self::of(host.agent_pid().context("no agent")?)
+    pub fn for_agent(host: &Host) -> Result<Self> {
+        Self::for_process(host.agent_pid().context("no agent")?)
     }
 }
 
 /// Returns the time that each process spent running and waiting during `span`, as percentages of one CPU.
 #[must_use]
-pub fn percents(before: &[Usage], after: &[Usage], span: Duration) -> (Vec<f64>, Vec<f64>) {
+pub fn cpu_percentages(before: &[CpuUsage], after: &[CpuUsage], span: Duration) -> (Vec<f64>, Vec<f64>) {
     let percent = |part: Duration| part.as_secs_f64() / span.as_secs_f64() * 100.0;
     let both = before.iter().zip(after);
     both.map(|(before, after)| {
@@ -194,7 +194,7 @@ mod tests {
     fn agent_still_logs_the_messages_that_are_counted() {
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../agent/src/observe/conditions/event.rs");
         let text = fs::read_to_string(source).unwrap();
-        for [current, _] in [DEATH, LAPSE, STALL, NO_TRAFFIC, NO_REPLIES] {
+        for [current, _] in [HOST_DOWN, LEASE_EXPIRED, STALL, NO_TRAFFIC, NO_REPLIES] {
             assert!(text.contains(current), "{source} no longer contains {current:?}");
         }
     }

@@ -19,7 +19,7 @@ use crate::topology::{addr, client_v4, client_v6};
 use crate::wait::poll_until;
 
 /// Timeout for startup, shutdown or a response. It is generous because other work may occupy both cores.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Certificate and key of a server, both in PEM.
 #[derive(Clone, Debug)]
@@ -32,12 +32,12 @@ pub struct Identity {
 
 /// A running nginx. Dropping it terminates nginx and breaks its connections.
 #[derive(Debug)]
-pub struct Web {
+pub struct WebServer {
     process: Process,
     dir: PathBuf,
 }
 
-impl Web {
+impl WebServer {
     /// Starts nginx and waits until it listens on ports 80 and 443.
     ///
     /// # Errors
@@ -51,7 +51,7 @@ impl Web {
         // Send errors to the process log until nginx has read its configuration.
         command.args(["-e", "stderr", "-p"]).arg(&dir).arg("-c").arg(dir.join("nginx.conf"));
         let mut process = Process::start(command, "nginx", &dir.join("log"), false)?;
-        let listening = poll_until(PATIENCE, || {
+        let listening = poll_until(TIMEOUT, || {
             let ports = ["( sport = 80 or sport = 443 )"];
             let sockets = host.netns().run("ss", &[&["-Hlnt"][..], &ports].concat())?;
             Ok(!process.is_running() || sockets.lines().count() >= 4)
@@ -82,11 +82,11 @@ impl Web {
     }
 }
 
-impl Drop for Web {
+impl Drop for WebServer {
     fn drop(&mut self) {
         // SIGKILL would leave its workers running.
         let _ = self.process.signal(Signal::SIGTERM);
-        let _ = self.process.wait_exit(PATIENCE);
+        let _ = self.process.wait_exit(TIMEOUT);
     }
 }
 
@@ -114,37 +114,37 @@ fn text(more: &str) -> String {
 
 /// Plain HTTP clients of the VIPs, each of which sends repeated requests over one persistent connection.
 #[derive(Debug)]
-pub struct Visitors {
-    visitors: Vec<Visitor>,
+pub struct HttpClients {
+    visitors: Vec<HttpClient>,
 }
 
 #[derive(Debug)]
-struct Visitor {
+struct HttpClient {
     client: IpAddr,
     connection: BufReader<TcpStream>,
     /// The host that serves this connection.
     host: String,
 }
 
-impl Visitors {
+impl HttpClients {
     /// Connects `of_each` clients per address family and sends one request on each connection.
     ///
     /// # Errors
     /// Returns an error if a client cannot connect or gets no response.
-    pub fn come(clients: &Netns, of_each: u16) -> Result<Self> {
-        Self::come_from(clients, [client_v4(of_each), client_v6(of_each)].concat(), 80)
+    pub fn connect(clients: &Netns, of_each: u16) -> Result<Self> {
+        Self::connect_from_addresses(clients, [client_v4(of_each), client_v6(of_each)].concat(), 80)
     }
 
     /// Connects to `port` from each of the given addresses and sends one request on each connection.
     ///
     /// # Errors
     /// Returns an error if a client cannot connect or gets no response.
-    pub fn come_from(clients: &Netns, addresses: Vec<IpAddr>, port: u16) -> Result<Self> {
-        let come = |client: IpAddr| -> Result<Visitor> {
+    pub fn connect_from_addresses(clients: &Netns, addresses: Vec<IpAddr>, port: u16) -> Result<Self> {
+        let come = |client: IpAddr| -> Result<HttpClient> {
             let vip: IpAddr = if client.is_ipv4() { addr::VIP4.into() } else { addr::VIP6.into() };
-            let stream = connect_from(client, SocketAddr::new(vip, port), PATIENCE)?;
-            let mut visitor = Visitor { client, connection: BufReader::new(stream), host: String::new() };
-            visitor.host = visitor.ask().with_context(|| format!("{client} got no answer"))?;
+            let stream = connect_from(client, SocketAddr::new(vip, port), TIMEOUT)?;
+            let mut visitor = HttpClient { client, connection: BufReader::new(stream), host: String::new() };
+            visitor.host = visitor.request().with_context(|| format!("{client} got no answer"))?;
             Ok(visitor)
         };
         let visitors = clients.within(|| addresses.into_iter().map(come).collect())?;
@@ -153,7 +153,7 @@ impl Visitors {
 
     /// Returns the number of connections to the given host.
     #[must_use]
-    pub fn on(&self, host: &str) -> usize {
+    pub fn connections_to(&self, host: &str) -> usize {
         self.visitors.iter().filter(|visitor| visitor.host == host).count()
     }
 
@@ -161,27 +161,28 @@ impl Visitors {
     ///
     /// # Errors
     /// Returns an error for the first connection that is broken or gets its response from a different host.
-    pub fn ask(&mut self) -> Result<()> {
-        self.ask_all_but("")
+    pub fn request(&mut self) -> Result<()> {
+        self.request_except("")
     }
 
-    /// Like [`Self::ask`], but skips the connections to the given host.
+    /// Like [`Self::request`], but skips the connections to the given host.
     ///
     /// # Errors
-    /// Same as [`Self::ask`].
-    pub fn ask_all_but(&mut self, without: &str) -> Result<()> {
+    /// Same as [`Self::request`].
+    pub fn request_except(&mut self, without: &str) -> Result<()> {
         for visitor in self.visitors.iter_mut().filter(|visitor| visitor.host != without) {
             let (client, host) = (visitor.client, visitor.host.clone());
-            let who = visitor.ask().with_context(|| format!("the connection of {client} to {host} broke"))?;
+            let who =
+                visitor.request().with_context(|| format!("the connection of {client} to {host} broke"))?;
             ensure!(who == host, "{client} had a connection to {host} and was answered by {who}");
         }
         Ok(())
     }
 }
 
-impl Visitor {
+impl HttpClient {
     /// Requests the page and returns the name of the host that responds.
-    fn ask(&mut self) -> Result<String> {
+    fn request(&mut self) -> Result<String> {
         self.connection.get_mut().write_all(b"GET / HTTP/1.1\r\nHost: www.example.org\r\n\r\n")?;
         let (mut status, mut length) = (String::new(), None);
         self.connection.read_line(&mut status)?;

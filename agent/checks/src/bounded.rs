@@ -8,22 +8,22 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::clock::Clock;
+use crate::clock::Deadline;
 use crate::failure::io_text;
 
 /// Maximum amount of data read from a server in one attempt, in KiB. This is enough for a handshake with a long
 /// certificate chain, the headers and a 64 KiB body, which is also the maximum size of a DNS message.
-const MOST_KIB: usize = 256;
+const MAX_READ_KIB: usize = 256;
 
-/// A connection on which reads fail after [`MOST_KIB`] KiB.
+/// A connection on which reads fail after [`MAX_READ_KIB`] KiB.
 #[derive(Debug)]
-pub(crate) struct Bounded {
+pub(crate) struct BoundedStream {
     stream: TcpStream,
     read: usize,
 }
 
-impl Bounded {
-    pub(crate) async fn connect(Ends { from, to }: Ends, clock: Clock) -> Result<Self, String> {
+impl BoundedStream {
+    pub(crate) async fn connect(Endpoints { from, to }: Endpoints, clock: Deadline) -> Result<Self, String> {
         let fail = |error: io::Error| io_text(&error);
         let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }.map_err(fail)?;
         // Without a bind, the kernel picks the port based on both endpoints, so it can reuse a port that another
@@ -36,40 +36,42 @@ impl Bounded {
         if stream.local_addr().ok() == stream.peer_addr().ok() {
             return Err("connection refused".to_owned());
         }
-        Ok(Bounded { stream, read: 0 })
+        Ok(BoundedStream { stream, read: 0 })
     }
 }
 
 /// The local and remote addresses of a socket.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ends {
+pub(crate) struct Endpoints {
     pub(crate) from: SocketAddr,
     pub(crate) to: SocketAddr,
 }
 
-impl Ends {
+impl Endpoints {
     /// Returns endpoints for connecting to a VIP from the same VIP. The kernel would choose that source anyway, but the
     /// explicit bind fails while the address is not on this host, which prevents another host from responding.
-    pub(crate) fn here(to: SocketAddr) -> Self {
-        Ends { from: SocketAddr::new(to.ip(), 0), to }
+    pub(crate) fn local(to: SocketAddr) -> Self {
+        Endpoints { from: SocketAddr::new(to.ip(), 0), to }
     }
 
     /// Returns endpoints for connecting to another machine from a source address chosen by the kernel.
-    pub(crate) fn elsewhere(to: SocketAddr) -> Self {
+    pub(crate) fn remote(to: SocketAddr) -> Self {
         let any: IpAddr =
             if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        Ends { from: SocketAddr::new(any, 0), to }
+        Endpoints { from: SocketAddr::new(any, 0), to }
     }
 }
 
-impl AsyncRead for Bounded {
+impl AsyncRead for BoundedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.read > MOST_KIB * 1024 {
-            return Poll::Ready(Err(io::Error::other(format!("the server sent more than {MOST_KIB} KiB"))));
+        if self.read > MAX_READ_KIB * 1024 {
+            return Poll::Ready(Err(io::Error::other(format!(
+                "the server sent more than {MAX_READ_KIB} KiB"
+            ))));
         }
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
@@ -78,7 +80,7 @@ impl AsyncRead for Bounded {
     }
 }
 
-impl AsyncWrite for Bounded {
+impl AsyncWrite for BoundedStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }

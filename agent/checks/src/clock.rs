@@ -6,14 +6,14 @@ use tokio::time::{Instant, timeout_at};
 
 /// A deadline shared by all steps of an attempt.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Clock {
+pub(crate) struct Deadline {
     deadline: Instant,
     limit: Duration,
 }
 
-impl Clock {
+impl Deadline {
     pub(crate) fn start(limit: Duration) -> Self {
-        Clock { deadline: Instant::now() + limit, limit }
+        Deadline { deadline: Instant::now() + limit, limit }
     }
 
     /// Awaits a step. On timeout, returns an error message that starts with `what`, such as "no response".
@@ -22,7 +22,7 @@ impl Clock {
     }
 
     /// Returns the instant at which the given fraction of the time limit has elapsed, where 1 is the deadline.
-    pub(crate) fn part(&self, part: f64) -> Instant {
+    pub(crate) fn at_fraction(&self, part: f64) -> Instant {
         self.deadline - self.limit.mul_f64(1.0 - part)
     }
 

@@ -13,10 +13,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UdpSocket;
 use tokio::time::sleep_until;
 
-use crate::bounded::{Bounded, Ends};
-use crate::clock::Clock;
-use crate::failure::{io_text, shown};
-use crate::own_address::{HERE, own_address};
+use crate::bounded::{BoundedStream, Endpoints};
+use crate::clock::Deadline;
+use crate::failure::{excerpt, io_text};
+use crate::own_address::{LOCAL_SOCKET_PRIORITY, own_address};
 
 /// Maximum UDP response size that we advertise, in bytes, as recommended by DNS Flag Day 2020.
 const PAYLOAD: u16 = 1232;
@@ -26,7 +26,7 @@ const UNRELATED_MAX: usize = 100;
 
 /// An encoded query and its ID.
 #[derive(Debug)]
-pub(crate) struct Question {
+pub(crate) struct DnsQuery {
     query: Query,
     id: u16,
     bytes: Vec<u8>,
@@ -34,13 +34,13 @@ pub(crate) struct Question {
 
 /// Expectations for a response.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Wanted<'a> {
+pub(crate) struct Expected<'a> {
     pub rcode: Rcode,
     /// Data that one record of the queried type must have.
     pub answer: Option<&'a str>,
 }
 
-impl Question {
+impl DnsQuery {
     pub(crate) fn new(name: &str, record: onemac_config::RecordType) -> Result<Self, String> {
         let fail = |why: &dyn std::fmt::Display| format!("cannot build a query for {name} {record}: {why}");
         let mut name = Name::from_ascii(name).map_err(|error| fail(&error))?;
@@ -56,12 +56,12 @@ impl Question {
         edns.set_max_payload(PAYLOAD);
         message.set_edns(edns);
         let bytes = message.to_vec().map_err(|error| fail(&error))?;
-        Ok(Question { query, id: message.metadata.id, bytes })
+        Ok(DnsQuery { query, id: message.metadata.id, bytes })
     }
 
     /// Parses a message, and returns `None` unless it is a response to this query. An error response may omit the
     /// question section.
-    fn answered_by(&self, bytes: &[u8]) -> Option<Message> {
+    fn parse_response(&self, bytes: &[u8]) -> Option<Message> {
         let message = Message::from_vec(bytes).ok()?;
         let metadata = &message.metadata;
         let asked = match &message.queries[..] {
@@ -73,12 +73,12 @@ impl Question {
     }
 
     /// Validates a response. The error describes what is wrong with it.
-    fn judge(&self, message: &Message, wanted: Wanted<'_>) -> Result<(), String> {
+    fn validate(&self, message: &Message, wanted: Expected<'_>) -> Result<(), String> {
         let rcode = rcode_name(message.metadata.response_code);
         if rcode != wanted.rcode.as_str() {
             return Err(format!("returned {rcode} instead of {}", wanted.rcode));
         }
-        if let Some(why) = unanswered(message) {
+        if let Some(why) = explain_empty_response(message) {
             return Err(why);
         }
         // A truncated response tells the client to retry over TCP, so the server is working.
@@ -90,7 +90,7 @@ impl Question {
         }
         match &found[..] {
             [] => Err(format!("returned no {} record, expected {data}", self.query.query_type)),
-            found => Err(format!("returned {} instead of {data}", shown(found.join(", ").as_bytes()))),
+            found => Err(format!("returned {} instead of {data}", excerpt(found.join(", ").as_bytes()))),
         }
     }
 }
@@ -98,7 +98,7 @@ impl Question {
 /// Explains a NOERROR response that says nothing about the name. That is either a referral (RFC 2308, section 2.2) or
 /// an empty response from a server that is neither authoritative nor recursive. Returns `None` for a genuine "no such
 /// record" response (NODATA).
-fn unanswered(message: &Message) -> Option<String> {
+fn explain_empty_response(message: &Message) -> Option<String> {
     let flags = &message.metadata;
     let authority = |kind| message.authorities.iter().find(|record| record.record_type() == kind);
     let is_empty = flags.response_code == ResponseCode::NoError && message.answers.is_empty();
@@ -107,7 +107,7 @@ fn unanswered(message: &Message) -> Option<String> {
     }
     let what = match authority(RecordType::NS) {
         Some(referral) => {
-            format!("referral to {} instead of an answer", shown(referral.name.to_ascii().as_bytes()))
+            format!("referral to {} instead of an answer", excerpt(referral.name.to_ascii().as_bytes()))
         }
         None if flags.recursion_available || flags.truncation => return None,
         None => "empty, non-authoritative response".to_owned(),
@@ -116,11 +116,11 @@ fn unanswered(message: &Message) -> Option<String> {
 }
 
 /// Sends the query over UDP, and retransmits it after half of the timeout in case a datagram was lost.
-pub(crate) async fn ask_by_udp(
-    ends: Ends,
-    question: &Question,
-    wanted: Wanted<'_>,
-    clock: Clock,
+pub(crate) async fn query_udp(
+    ends: Endpoints,
+    question: &DnsQuery,
+    wanted: Expected<'_>,
+    clock: Deadline,
 ) -> Result<(), String> {
     let mut unrelated = 0;
     let asking = async {
@@ -132,10 +132,11 @@ pub(crate) async fn ask_by_udp(
             None => there,
         };
         // This fails without the required privilege, in which case another host may respond.
-        let _ = setsockopt(&socket, nix::sys::socket::sockopt::Priority, &HERE.cast_signed());
-        tell_errors(&socket, ends.to)?;
+        let _ =
+            setsockopt(&socket, nix::sys::socket::sockopt::Priority, &LOCAL_SOCKET_PRIORITY.cast_signed());
+        enable_icmp_errors(&socket, ends.to)?;
         socket.send_to(&question.bytes, ends.to).await?;
-        let mut again = std::pin::pin!(sleep_until(clock.part(0.5)));
+        let mut again = std::pin::pin!(sleep_until(clock.at_fraction(0.5)));
         let mut asked_again = false;
         let mut buffer = [0; 4096];
         loop {
@@ -147,7 +148,7 @@ pub(crate) async fn ask_by_udp(
                     continue;
                 }
             };
-            let answer = question.answered_by(&buffer[..length]);
+            let answer = question.parse_response(&buffer[..length]);
             if answer.is_some() && (from.ip(), from.port()) == (ends.to.ip(), ends.to.port()) {
                 return Ok(answer);
             }
@@ -165,11 +166,11 @@ pub(crate) async fn ask_by_udp(
         }
     };
     let asked: Result<io::Result<_>, _> = clock.step("no response", asking).await;
-    finish(asked, unrelated).and_then(|answer| question.judge(&answer, wanted))
+    finish(asked, unrelated).and_then(|answer| question.validate(&answer, wanted))
 }
 
 /// Makes the kernel report ICMP errors, such as a closed port, to a socket that is not connected.
-fn tell_errors(socket: &UdpSocket, to: SocketAddr) -> io::Result<()> {
+fn enable_icmp_errors(socket: &UdpSocket, to: SocketAddr) -> io::Result<()> {
     match to {
         SocketAddr::V4(_) => setsockopt(socket, Ipv4RecvErr, &true)?,
         SocketAddr::V6(_) => setsockopt(socket, Ipv6RecvErr, &true)?,
@@ -178,13 +179,13 @@ fn tell_errors(socket: &UdpSocket, to: SocketAddr) -> io::Result<()> {
 }
 
 /// Sends the query over a new TCP connection.
-pub(crate) async fn ask_by_tcp(
-    ends: Ends,
-    question: &Question,
-    wanted: Wanted<'_>,
-    clock: Clock,
+pub(crate) async fn query_tcp(
+    ends: Endpoints,
+    question: &DnsQuery,
+    wanted: Expected<'_>,
+    clock: Deadline,
 ) -> Result<(), String> {
-    let mut stream = Bounded::connect(ends, clock).await?;
+    let mut stream = BoundedStream::connect(ends, clock).await?;
     let mut unrelated = 0;
     let asking = async {
         let length = u16::try_from(question.bytes.len()).unwrap_or(u16::MAX).to_be_bytes();
@@ -192,7 +193,7 @@ pub(crate) async fn ask_by_tcp(
         loop {
             let mut buffer = vec![0; stream.read_u16().await?.into()];
             stream.read_exact(&mut buffer).await?;
-            if let Some(answer) = question.answered_by(&buffer) {
+            if let Some(answer) = question.parse_response(&buffer) {
                 return Ok(Some(answer));
             }
             unrelated += 1;
@@ -202,7 +203,7 @@ pub(crate) async fn ask_by_tcp(
         }
     };
     let asked: Result<std::io::Result<_>, _> = clock.step("no response", asking).await;
-    finish(asked, unrelated).and_then(|answer| question.judge(&answer, wanted))
+    finish(asked, unrelated).and_then(|answer| question.validate(&answer, wanted))
 }
 
 /// Converts the outcome of a query into a result. An error also mentions any unrelated messages that were received.
@@ -255,14 +256,14 @@ mod tests {
     use hickory_proto::rr::rdata::TXT;
     use hickory_proto::rr::{RData, Record};
     use onemac_config::RecordType as Asked;
-    use onemac_testkit::damage::{self, Samples};
+    use onemac_testkit::fuzz::{self, Samples};
 
     use super::*;
 
     #[test]
     fn supports_all_configurable_record_types_and_rcodes() {
         for record in Asked::ALL {
-            let question = Question::new("example.org", *record).unwrap();
+            let question = DnsQuery::new("example.org", *record).unwrap();
             assert_eq!(question.query.query_type.to_string(), record.as_str());
         }
         let names: Vec<_> = (0..=9).map(|code| rcode_name(ResponseCode::from(0, code))).collect();
@@ -282,15 +283,16 @@ mod tests {
 
     #[test]
     fn handles_corrupted_responses() {
-        let question = Question::new("example.org", Asked::Txt).unwrap();
+        let question = DnsQuery::new("example.org", Asked::Txt).unwrap();
         let mut answer = Message::response(question.id, OpCode::Query);
         answer.add_query(question.query.clone());
         let data = RData::TXT(TXT::new(vec!["served".into(), "by h1".into()]));
         answer.add_answer(Record::from_rdata(question.query.name.clone(), 60, data));
-        let samples = Samples::of([answer.to_vec().unwrap(), question.bytes.clone()]);
-        damage::hand("DNS answers", &samples, |bytes| {
-            if let Some(answer) = question.answered_by(bytes) {
-                let _ = question.judge(&answer, Wanted { rcode: Rcode::NoError, answer: Some("served") });
+        let samples = Samples::new([answer.to_vec().unwrap(), question.bytes.clone()]);
+        fuzz::fuzz_bytes("DNS answers", &samples, |bytes| {
+            if let Some(answer) = question.parse_response(bytes) {
+                let _ =
+                    question.validate(&answer, Expected { rcode: Rcode::NoError, answer: Some("served") });
             }
         });
     }

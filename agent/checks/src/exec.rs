@@ -21,9 +21,9 @@ use tokio::io::{AsyncReadExt, Interest};
 use tokio::net::unix::pipe::Receiver;
 use tokio::runtime::Handle;
 
-use crate::clock::Clock;
-use crate::failure::{SHOWN, io_text, shown};
-use crate::own_address::GROUP;
+use crate::clock::Deadline;
+use crate::failure::{MAX_EXCERPT_LEN, excerpt, io_text};
+use crate::own_address::LOCAL_CHECK_GID;
 use crate::sandbox::Sandbox;
 
 /// The user that commands run as by default.
@@ -65,8 +65,10 @@ impl Hook {
         let user = geteuid().as_raw().to_string();
         // An empty pipe has room for at least a page, so writing does not wait for the command to read.
         let input = &input[..input.len().min(4000)];
-        let clock = Clock::start(limit);
-        run(&self.command, Some(&user), Given::Input(input), clock, &mut self.lingering).await.map(drop)
+        let clock = Deadline::start(limit);
+        run(&self.command, Some(&user), CommandInput::Input(input), clock, &mut self.lingering)
+            .await
+            .map(drop)
     }
 }
 
@@ -81,7 +83,7 @@ pub(crate) struct Running {
 
 /// Input that is passed to a command in addition to its arguments.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Given<'a> {
+pub(crate) enum CommandInput<'a> {
     Nothing,
     /// The server to check, passed in environment variables.
     Server(SocketAddr),
@@ -94,8 +96,8 @@ pub(crate) enum Given<'a> {
 pub(crate) async fn run(
     command: &[String],
     user: Option<&str>,
-    given: Given<'_>,
-    clock: Clock,
+    given: CommandInput<'_>,
+    clock: Deadline,
     lingering: &mut Option<Running>,
 ) -> Result<Vec<u8>, String> {
     if lingering.as_mut().is_some_and(|earlier| earlier.status().is_none()) {
@@ -103,11 +105,11 @@ pub(crate) async fn run(
     }
     *lingering = None;
     let (mut running, mut output) = start(command, user, given)?;
-    let mut said = Said::default();
+    let mut said = CapturedOutput::default();
     let watched = clock.step("did not finish", watch(&running, &mut output, &mut said)).await;
     // Kill the rest of the group too. The group ID cannot have been reused, because the leader has not been reaped.
     running.kill();
-    said.take_what_is_there(&output);
+    said.drain_pipe(&output);
     let has_exited = matches!(watched, Ok(Ok(())));
     let why = match (watched, running.status()) {
         (Ok(Ok(())), Some(status)) if status.success() => return Ok(said.first),
@@ -118,9 +120,9 @@ pub(crate) async fn run(
     if !running.reaped {
         *lingering = Some(running);
     }
-    let output = shown(&said.last);
+    let output = excerpt(&said.last);
     // Hints are about the `user` key and the service being checked, neither of which a hook has.
-    let is_check = !matches!(given, Given::Input(_));
+    let is_check = !matches!(given, CommandInput::Input(_));
     let hint = (has_exited && is_check)
         .then(|| Sandbox::detect(unprivileged(user)).hint(command, &output))
         .flatten();
@@ -137,18 +139,22 @@ fn unprivileged(user: Option<&str>) -> Option<&str> {
     Some(user.unwrap_or(default)).filter(|user| !matches!(*user, "root" | "0"))
 }
 
-fn start(command: &[String], user: Option<&str>, given: Given<'_>) -> Result<(Running, Receiver), String> {
-    let is_check = !matches!(given, Given::Input(_));
+fn start(
+    command: &[String],
+    user: Option<&str>,
+    given: CommandInput<'_>,
+) -> Result<(Running, Receiver), String> {
+    let is_check = !matches!(given, CommandInput::Input(_));
     let mut prepared = prepare(command, user, is_check)?;
     let fail = |error: io::Error| format!("cannot start the command: {}", io_text(&error));
     match given {
-        Given::Nothing => {}
-        Given::Server(server) => {
+        CommandInput::Nothing => {}
+        CommandInput::Server(server) => {
             prepared
                 .env("SERVER_ADDRESS", server.ip().to_string())
                 .env("SERVER_PORT", server.port().to_string());
         }
-        Given::Input(input) => {
+        CommandInput::Input(input) => {
             let (reader, mut writer) = io::pipe().map_err(fail)?;
             writer.write_all(input).map_err(fail)?;
             prepared.stdin(reader);
@@ -157,12 +163,12 @@ fn start(command: &[String], user: Option<&str>, given: Given<'_>) -> Result<(Ru
     let (reader, writer) = io::pipe().map_err(fail)?;
     prepared.stdout(writer.try_clone().map_err(fail)?).stderr(writer);
     let output = Receiver::from_owned_fd(reader.into()).map_err(fail)?;
-    leave_no_file_open();
+    set_cloexec_on_all_files();
     let mut child = prepared.spawn().map_err(fail)?;
     // Closes our write ends of the pipe.
     drop(prepared);
     let group = Pid::from_child(&child);
-    let end = pidfd_open(group, PidfdFlags::empty()).map_err(io::Error::from).and_then(watched);
+    let end = pidfd_open(group, PidfdFlags::empty()).map_err(io::Error::from).and_then(register_pidfd);
     match end {
         Ok(end) => {
             // The command may already have exited.
@@ -179,13 +185,13 @@ fn start(command: &[String], user: Option<&str>, given: Given<'_>) -> Result<(Ru
 
 /// Marks all open files as close-on-exec so that commands do not inherit them. C libraries do not set that flag on
 /// their netlink sockets. The call fails on kernels before 5.11, where a command may therefore inherit them.
-fn leave_no_file_open() {
+fn set_cloexec_on_all_files() {
     // SAFETY: the call takes no pointer, and with this flag it closes nothing.
     let _ = unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
 }
 
 /// Registers a pidfd with the runtime. It becomes readable when the process exits.
-fn watched(process: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+fn register_pidfd(process: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     // SAFETY: an `OwnedFd` always refers to the same descriptor, which stays open until it is dropped.
     let registered = unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) };
     registered.map_err(io::Error::from)
@@ -207,7 +213,7 @@ fn prepare(command: &[String], user: Option<&str>, is_check: bool) -> Result<Com
         // The nftables rules keep this group's packets for a VIP on this host. The user's own group is retained for
         // file access.
         gid if is_check && geteuid().is_root() => {
-            prepared.args([format!("--regid={GROUP}"), format!("--groups={gid}")]);
+            prepared.args([format!("--regid={LOCAL_CHECK_GID}"), format!("--groups={gid}")]);
         }
         gid if identity.is_some() => drop(prepared.args([&format!("--regid={gid}"), "--clear-groups"])),
         _ => {}
@@ -255,7 +261,7 @@ fn find_user(users: &str, user: &str) -> Option<(u32, u32)> {
 }
 
 /// Reads the output until the command exits, even if other processes still hold the pipe open.
-async fn watch(running: &Running, output: &mut Receiver, said: &mut Said) -> Result<(), String> {
+async fn watch(running: &Running, output: &mut Receiver, said: &mut CapturedOutput) -> Result<(), String> {
     let mut open = true;
     let mut buffer = [0; 4096];
     loop {
@@ -296,7 +302,7 @@ impl Drop for Running {
         if self.status().is_some() {
             return;
         }
-        let end = self.end.get_ref().try_clone().and_then(watched);
+        let end = self.end.get_ref().try_clone().and_then(register_pidfd);
         if let (Ok(end), Ok(runtime)) = (end, Handle::try_current()) {
             let group = self.group;
             runtime.spawn(async move {
@@ -309,25 +315,25 @@ impl Drop for Running {
 
 /// The start and end of a command's output.
 #[derive(Debug, Default)]
-struct Said {
+struct CapturedOutput {
     first: Vec<u8>,
     last: Vec<u8>,
     total: usize,
 }
 
-impl Said {
+impl CapturedOutput {
     fn add(&mut self, said: &[u8]) {
-        let room = SHOWN.saturating_sub(self.total).min(said.len());
+        let room = MAX_EXCERPT_LEN.saturating_sub(self.total).min(said.len());
         self.first.extend_from_slice(&said[..room]);
         self.total += said.len();
         self.last.extend_from_slice(said);
-        let beyond = self.last.len().saturating_sub(SHOWN);
+        let beyond = self.last.len().saturating_sub(MAX_EXCERPT_LEN);
         self.last.drain(..beyond);
     }
 
     /// Drains the data that is already in the pipe. The process group has stopped writing, and this does not wait for
     /// other writers.
-    fn take_what_is_there(&mut self, output: &Receiver) {
+    fn drain_pipe(&mut self, output: &Receiver) {
         let mut buffer = [0; 4096];
         while self.total <= OUTPUT_KIB * 1024
             && let Ok(length @ 1..) = output.try_read(&mut buffer)
@@ -361,13 +367,13 @@ mod tests {
 
     #[test]
     fn keeps_start_and_end_of_output() {
-        let mut said = Said::default();
+        let mut said = CapturedOutput::default();
         for _ in 0..1000 {
             said.add(b"some words and ");
         }
         said.add(b"the end");
-        assert_eq!((said.last.len(), said.total), (SHOWN, 15_007));
+        assert_eq!((said.last.len(), said.total), (MAX_EXCERPT_LEN, 15_007));
         assert!(said.last.ends_with(b"and the end"));
-        assert!(said.first.len() == SHOWN && said.first.starts_with(b"some words and some"));
+        assert!(said.first.len() == MAX_EXCERPT_LEN && said.first.starts_with(b"some words and some"));
     }
 }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use onemac_config::Protocol;
 
 /// Maximum length of text quoted from a server or command, in bytes. It has to fit on one log line.
-pub(crate) const SHOWN: usize = 200;
+pub(crate) const MAX_EXCERPT_LEN: usize = 200;
 
 /// The reason why an attempt failed, with the address and protocol if the check has them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,14 +65,14 @@ pub(crate) fn io_text(error: &io::Error) -> String {
     }
 }
 
-/// Sanitises text from a server or command into one line of at most [`SHOWN`] bytes without control characters.
-pub(crate) fn shown(said: &[u8]) -> String {
+/// Sanitises text from a server or command into one line of at most [`MAX_EXCERPT_LEN`] bytes without control characters.
+pub(crate) fn excerpt(said: &[u8]) -> String {
     let text = String::from_utf8_lossy(said);
     let words: Vec<&str> =
         text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|w| !w.is_empty()).collect();
     let mut line = words.join(" ");
-    if line.len() > SHOWN {
-        let end = (0..=SHOWN).rev().find(|at| line.is_char_boundary(*at)).unwrap_or(0);
+    if line.len() > MAX_EXCERPT_LEN {
+        let end = (0..=MAX_EXCERPT_LEN).rev().find(|at| line.is_char_boundary(*at)).unwrap_or(0);
         line.truncate(end);
         line.push('…');
     }
@@ -100,8 +100,8 @@ mod tests {
 
     #[test]
     fn sanitises_and_truncates_untrusted_text() {
-        assert_eq!(shown(b" a\r\n\x1b[31mb\0\xff\t c "), "a [31mb \u{fffd} c");
-        let long = shown("é".repeat(150).as_bytes());
-        assert_eq!((long.len(), long.chars().last()), (SHOWN + '…'.len_utf8(), Some('…')));
+        assert_eq!(excerpt(b" a\r\n\x1b[31mb\0\xff\t c "), "a [31mb \u{fffd} c");
+        let long = excerpt("é".repeat(150).as_bytes());
+        assert_eq!((long.len(), long.chars().last()), (MAX_EXCERPT_LEN + '…'.len_utf8(), Some('…')));
     }
 }

@@ -13,8 +13,8 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 
-use crate::clock::Clock;
-use crate::failure::{io_text, shown};
+use crate::clock::Deadline;
+use crate::failure::{excerpt, io_text};
 use crate::feedback::percentage;
 use crate::md5::Md5;
 
@@ -26,7 +26,7 @@ const HEAD_MAX: usize = 64 * 1024;
 
 /// Expectations for a response.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Wanted<'a> {
+pub(crate) struct Expected<'a> {
     /// Accepted status codes. If empty, any 2xx or 3xx status is accepted.
     pub status: &'a [RangeInclusive<u16>],
     /// A header name and a value that it must have.
@@ -52,12 +52,12 @@ pub(crate) fn host(name: Option<&str>, to: SocketAddr, tls: bool) -> String {
 }
 
 /// Requests a path and validates the response. Returns the percentage at the start of the body, if any.
-pub(crate) async fn ask<S>(
+pub(crate) async fn send_request<S>(
     stream: S,
     path: &str,
     host: &str,
-    wanted: Wanted<'_>,
-    clock: Clock,
+    wanted: Expected<'_>,
+    clock: Deadline,
 ) -> Result<Option<u8>, String>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -75,17 +75,17 @@ where
     tasks.spawn(connection);
     let answer =
         clock.step("no response", sender.send_request(request)).await?.map_err(|error| text(&error))?;
-    judge_head(answer.status(), answer.headers(), wanted)?;
+    validate_headers(answer.status(), answer.headers(), wanted)?;
     let judged = async {
         match wanted.digest {
-            Some(digest) => judge_whole(answer, wanted.body, digest).await,
-            None => judge_body(answer, wanted.body).await,
+            Some(digest) => validate_digest(answer, wanted.body, digest).await,
+            None => validate_body(answer, wanted.body).await,
         }
     };
     clock.step("the response body did not finish", judged).await?
 }
 
-fn judge_head(status: StatusCode, headers: &HeaderMap, wanted: Wanted<'_>) -> Result<(), String> {
+fn validate_headers(status: StatusCode, headers: &HeaderMap, wanted: Expected<'_>) -> Result<(), String> {
     match wanted.status {
         [] if !(status.is_success() || status.is_redirection()) => return Err(format!("returned {status}")),
         [wanted] if wanted.start() == wanted.end() && !wanted.contains(&status.as_u16()) => {
@@ -102,21 +102,21 @@ fn judge_head(status: StatusCode, headers: &HeaderMap, wanted: Wanted<'_>) -> Re
         return Ok(());
     }
     Err(match found.iter().next() {
-        Some(other) => format!("header {name} is “{}” instead of “{value}”", shown(other.as_bytes())),
+        Some(other) => format!("header {name} is “{}” instead of “{value}”", excerpt(other.as_bytes())),
         None => format!("the response has no {name} header"),
     })
 }
 
 /// Buffers the start of a body and searches it for the expected text.
-struct Beginning<'a> {
+struct BodyPrefix<'a> {
     wanted: Option<&'a [u8]>,
     seen: Vec<u8>,
     found: bool,
 }
 
-impl<'a> Beginning<'a> {
+impl<'a> BodyPrefix<'a> {
     fn new(wanted: Option<&'a str>) -> Self {
-        Beginning { wanted: wanted.map(str::as_bytes), seen: Vec::new(), found: wanted.is_none() }
+        BodyPrefix { wanted: wanted.map(str::as_bytes), seen: Vec::new(), found: wanted.is_none() }
     }
 
     fn add(&mut self, data: &[u8]) {
@@ -134,40 +134,40 @@ impl<'a> Beginning<'a> {
     }
 
     /// Returns whether further data can no longer change the result.
-    fn suffices(&self) -> bool {
+    fn is_complete(&self) -> bool {
         self.is_full() || self.wanted.is_some() && self.found
     }
 
-    fn judge(&self) -> Result<Option<u8>, String> {
+    fn validate(&self) -> Result<Option<u8>, String> {
         let Some(wanted) = self.wanted.filter(|_| !self.found) else { return Ok(percentage(&self.seen)) };
         let place = match self.is_full() {
             true => format!("the first {BODY_KIB} KiB of the body"),
             false => "the body".to_owned(),
         };
-        Err(format!("{place} does not contain “{}”", shown(wanted)))
+        Err(format!("{place} does not contain “{}”", excerpt(wanted)))
     }
 }
 
 /// Reads the body until it ends, the text is found, or [`BODY_KIB`] KiB have been read.
-async fn judge_body(answer: Response<Incoming>, wanted: Option<&str>) -> Result<Option<u8>, String> {
-    let mut beginning = Beginning::new(wanted);
+async fn validate_body(answer: Response<Incoming>, wanted: Option<&str>) -> Result<Option<u8>, String> {
+    let mut beginning = BodyPrefix::new(wanted);
     let mut body = answer.into_body();
-    while !beginning.suffices()
+    while !beginning.is_complete()
         && let Some(frame) = body.frame().await
     {
         let Ok(data) = frame.map_err(|error| text(&error))?.into_data() else { continue };
         beginning.add(&data);
     }
-    beginning.judge()
+    beginning.validate()
 }
 
 /// Reads the whole body and verifies its digest.
-async fn judge_whole(
+async fn validate_digest(
     answer: Response<Incoming>,
     wanted: Option<&str>,
     digest: &str,
 ) -> Result<Option<u8>, String> {
-    let (mut beginning, mut md5) = (Beginning::new(wanted), Md5::new());
+    let (mut beginning, mut md5) = (BodyPrefix::new(wanted), Md5::new());
     let mut body = answer.into_body();
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame.map_err(|error| text(&error))?.into_data() else { continue };
@@ -176,7 +176,7 @@ async fn judge_whole(
     }
     let found: String = md5.finish().iter().map(|byte| format!("{byte:02x}")).collect();
     match found == digest {
-        true => beginning.judge(),
+        true => beginning.validate(),
         false => Err(format!("the digest of the body is {found} instead of {digest}")),
     }
 }

@@ -7,12 +7,12 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use nix::ifaddrs::getifaddrs;
-use onemac_config::is_agents_device;
+use onemac_config::is_agent_interface;
 
 /// Priority (`SO_PRIORITY`) of sockets whose packets for a VIP stay on this host, whichever host serves.
-pub const HERE: u32 = u32::from_be_bytes(*b"here");
+pub const LOCAL_SOCKET_PRIORITY: u32 = u32::from_be_bytes(*b"here");
 /// Group ID that has the same effect for commands. No distribution assigns this ID.
-pub const GROUP: u32 = 61_053;
+pub const LOCAL_CHECK_GID: u32 = 61_053;
 
 /// Returns the source address that this host uses to reach the clients of a VIP. Returns `None` if that is the VIP
 /// itself, or if the host has no address of that IP version.
@@ -20,13 +20,13 @@ pub(crate) fn own_address(shared: IpAddr) -> Option<IpAddr> {
     if shared.is_loopback() {
         return None;
     }
-    let address = towards_clients(shared).ok().or_else(|| first(shared));
+    let address = default_route_source(shared).ok().or_else(|| first(shared));
     address.filter(|address| *address != shared)
 }
 
 /// Returns the source address of the default route. Nothing is sent, because connecting the socket is enough to make
 /// the kernel look up the route.
-fn towards_clients(shared: IpAddr) -> io::Result<IpAddr> {
+fn default_route_source(shared: IpAddr) -> io::Result<IpAddr> {
     let (any, nobody): (IpAddr, IpAddr) = match shared {
         // These addresses are reserved for benchmarking, so no machine has them (RFC 2544, RFC 5180).
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(198, 18, 0, 1).into()),
@@ -39,11 +39,12 @@ fn towards_clients(shared: IpAddr) -> io::Result<IpAddr> {
 
 /// Returns the first address of the same IP version on an interface that onemac did not create.
 fn first(shared: IpAddr) -> Option<IpAddr> {
-    let addresses = getifaddrs().ok()?.filter(|it| !is_agents_device(&it.interface_name)).filter_map(|it| {
-        let address = it.address?;
-        let v4 = address.as_sockaddr_in().map(|v4| v4.ip().into());
-        v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
-    });
+    let addresses =
+        getifaddrs().ok()?.filter(|it| !is_agent_interface(&it.interface_name)).filter_map(|it| {
+            let address = it.address?;
+            let v4 = address.as_sockaddr_in().map(|v4| v4.ip().into());
+            v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
+        });
     let is_usable = |address: &IpAddr| match address {
         IpAddr::V4(v4) => !v4.is_loopback(),
         IpAddr::V6(v6) => !v6.is_loopback() && !v6.is_unicast_link_local(),

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use nix::libc;
-use onemac_config::{Check, Definition, Protocol, Service};
+use onemac_config::{Check, ClusterConfig, Protocol, Service};
 use onemac_core::time::Time;
 use tokio::runtime;
 use tokio::sync::Semaphore;
@@ -23,7 +23,7 @@ use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver, UnboundedSender, ch
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use crate::trier::{Target, Trier};
+use crate::checker::{Checker, Target};
 
 /// Maximum number of sockets that all checks may have open at once. By default the agent may open 1,024 files, and it
 /// needs a few dozen itself.
@@ -53,9 +53,9 @@ impl Job {
     /// Creates the job for a service's configured check, or returns `None` if it has no check. `base` is the directory
     /// that contains the config file.
     #[must_use]
-    pub fn new(definition: &Definition, service: &Service, base: &Path) -> Option<Self> {
+    pub fn new(config: &ClusterConfig, service: &Service, base: &Path) -> Option<Self> {
         let check = service.check.clone()?;
-        let all = |vips: &[_]| if vips.is_empty() { definition.vips.clone() } else { vips.to_vec() };
+        let all = |vips: &[_]| if vips.is_empty() { config.vips.clone() } else { vips.to_vec() };
         let protocols = match &service.protocols[..] {
             // The `default` service covers all protocols.
             [] => vec![Protocol::Tcp, Protocol::Udp],
@@ -63,8 +63,8 @@ impl Job {
         };
         let target = Target {
             addresses: all(&service.vips),
-            elsewhere: false,
-            port: check.port.or(service.port_to_try(None)).unwrap_or(0),
+            remote: false,
+            port: check.port.or(service.probe_port(None)).unwrap_or(0),
             protocols,
             timeout: check.timeout,
             base: base.to_owned(),
@@ -82,7 +82,7 @@ pub struct Outcome {
     pub result: Result<(), String>,
     /// When the attempt finished.
     pub at: Time,
-    /// See [`Trier::percentage`].
+    /// See [`Checker::percentage`].
     pub percentage: Option<u8>,
 }
 
@@ -107,10 +107,14 @@ impl Runner {
         let (orders, ordered) = unbounded_channel();
         let (results, receiver) = channel(QUEUE);
         let lost = Arc::default();
-        let all =
-            Everyone { results, lost: Arc::clone(&lost), sockets: Arc::new(Semaphore::new(SOCKETS)), clock };
+        let all = SharedResources {
+            results,
+            lost: Arc::clone(&lost),
+            sockets: Arc::new(Semaphore::new(SOCKETS)),
+            clock,
+        };
         thread::Builder::new().name("checks".into()).spawn(move || {
-            if let Err(error) = take_ordinary_priority() {
+            if let Err(error) = drop_realtime_priority() {
                 tracing::error!("health checks are not running because their thread cannot drop its real-time priority: {error}");
                 return;
             }
@@ -130,21 +134,21 @@ impl Runner {
 
     /// Number of results that were dropped because the queue was full.
     #[must_use]
-    pub fn lost(&self) -> u64 {
+    pub fn dropped_results(&self) -> u64 {
         self.lost.load(Ordering::Relaxed)
     }
 }
 
 /// Resources that all jobs share.
 #[derive(Clone)]
-struct Everyone {
+struct SharedResources {
     results: Sender<Outcome>,
     lost: Arc<AtomicU64>,
     sockets: Arc<Semaphore>,
     clock: fn() -> Time,
 }
 
-impl Everyone {
+impl SharedResources {
     async fn serve(self, mut orders: UnboundedReceiver<Vec<Job>>, mut random: Rng) {
         // Each task has its own `JoinSet`, which aborts the task when it is dropped.
         let mut running: HashMap<String, (Job, JoinSet<()>)> = HashMap::new();
@@ -153,16 +157,16 @@ impl Everyone {
             for job in jobs {
                 running.entry(job.service.clone()).or_insert_with(|| {
                     let mut task = JoinSet::new();
-                    task.spawn(self.clone().keep_trying(job.clone(), random.fork()));
+                    task.spawn(self.clone().run_job(job.clone(), random.fork()));
                     (job, task)
                 });
             }
         }
     }
 
-    async fn keep_trying(self, job: Job, mut random: Rng) {
+    async fn run_job(self, job: Job, mut random: Rng) {
         let interval = job.check.interval;
-        let mut trier = Trier::new(job.check.kind, job.target);
+        let mut trier = Checker::new(job.check.kind, job.target);
         let places = match trier.sockets() {
             0 => COMMAND,
             sockets => sockets.min(SOCKETS),
@@ -180,7 +184,7 @@ impl Everyone {
             let Ok(held) = self.sockets.acquire_many(u32::try_from(places).unwrap_or(u32::MAX)).await else {
                 return;
             };
-            let result = trier.try_once().await.map_err(|failure| failure.to_string());
+            let result = trier.check_once().await.map_err(|failure| failure.to_string());
             drop(held);
             let percentage = trier.percentage();
             let outcome = Outcome { service: job.service.clone(), result, at: (self.clock)(), percentage };
@@ -202,7 +206,7 @@ fn gap(interval: Duration, random: &mut Rng) -> Duration {
 ///
 /// # Errors
 /// Returns an error if the kernel rejects the change.
-pub fn take_ordinary_priority() -> io::Result<()> {
+pub fn drop_realtime_priority() -> io::Result<()> {
     let parameters = libc::sched_param { sched_priority: 0 };
     // SAFETY: the parameters are initialised and live through the call, which keeps no pointer to them.
     match unsafe { libc::sched_setscheduler(0, libc::SCHED_OTHER, &raw const parameters) } {
@@ -249,8 +253,8 @@ mod tests {
             - { name: vpn, ports: [1194], check: { type: exec, command: [/bin/true] } }\n\
             - { name: none, ports: [99] }\n\
             - { name: default, check: { type: tcp, port: 22 } }\n";
-        let definition = onemac_config::parse("a.yaml", text).unwrap();
-        let job = |index: usize| Job::new(&definition, &definition.services[index], Path::new("/etc/onemac"));
+        let config = onemac_config::parse("a.yaml", text).unwrap();
+        let job = |index: usize| Job::new(&config, &config.services[index], Path::new("/etc/onemac"));
         let (dns, web) = (job(0).unwrap(), job(1).unwrap());
         assert_eq!((dns.service.as_str(), dns.target.port, dns.target.addresses.len()), ("dns", 5353, 2));
         assert_eq!(dns.target.protocols, [Protocol::Udp]);

@@ -6,47 +6,47 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
-use crate::bounded::Bounded;
-use crate::clock::Clock;
-use crate::failure::{io_text, shown};
+use crate::bounded::BoundedStream;
+use crate::clock::Deadline;
+use crate::failure::{excerpt, io_text};
 
 /// Maximum length of a reply line, in bytes. RFC 5321, section 4.5.3.1.5, allows 512.
 const LINE_MAX: u64 = 1024;
 /// Maximum number of lines in a reply. A typical server lists about a dozen extensions.
 const LINES_MAX: usize = 100;
 /// Timeout for the reply to QUIT. A successful check does not wait for it.
-const GOODBYE: Duration = Duration::from_secs(1);
+const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-type Stream = BufReader<Bounded>;
+type Stream = BufReader<BoundedStream>;
 
 /// Expects a 220 greeting, sends EHLO, expects a 250 reply, and sends QUIT.
-pub(crate) async fn greet(stream: Bounded, host: Option<&str>, clock: Clock) -> Result<(), String> {
+pub(crate) async fn greet(stream: BoundedStream, host: Option<&str>, clock: Deadline) -> Result<(), String> {
     let mut stream = BufReader::new(stream);
     expect(&mut stream, "220", "no greeting", clock).await?;
     let own = rustix::system::uname();
     let name = host.map_or_else(|| own.nodename().to_string_lossy(), Into::into);
-    say(&mut stream, &format!("EHLO {name}"), clock).await?;
+    send_line(&mut stream, &format!("EHLO {name}"), clock).await?;
     expect(&mut stream, "250", "no reply to EHLO", clock).await?;
     // The server would log a warning if we did not send QUIT and read its reply.
-    tokio::spawn(timeout(GOODBYE, async move {
+    tokio::spawn(timeout(QUIT_TIMEOUT, async move {
         stream.write_all(b"QUIT\r\n").await?;
         reply(&mut stream).await
     }));
     Ok(())
 }
 
-async fn say(stream: &mut Stream, line: &str, clock: Clock) -> Result<(), String> {
+async fn send_line(stream: &mut Stream, line: &str, clock: Deadline) -> Result<(), String> {
     let line = format!("{line}\r\n");
     let said = clock.step("could not send EHLO", stream.write_all(line.as_bytes())).await?;
     said.map_err(|error| io_text(&error))
 }
 
-async fn expect(stream: &mut Stream, code: &str, missing: &str, clock: Clock) -> Result<(), String> {
+async fn expect(stream: &mut Stream, code: &str, missing: &str, clock: Deadline) -> Result<(), String> {
     let last = clock.step(missing, reply(stream)).await?.map_err(|error| io_text(&error))?;
     if last.starts_with(code.as_bytes()) {
         return Ok(());
     }
-    Err(format!("replied “{}” instead of {code}", shown(&last)))
+    Err(format!("replied “{}” instead of {code}", excerpt(&last)))
 }
 
 /// Reads a reply and returns its last line, which is the one without a hyphen after the code.

@@ -1,15 +1,20 @@
 //! Sends a UDP datagram and validates the response, if one is expected.
 
-use onemac_config::Bytes;
+use onemac_config::BytePattern;
 use tokio::net::UdpSocket;
 
-use crate::bounded::Ends;
-use crate::clock::Clock;
+use crate::bounded::Endpoints;
+use crate::clock::Deadline;
 use crate::failure::io_text;
 
 /// Sends a datagram. If `reply` is given, a response that starts with those bytes is required. Otherwise the check only
 /// fails on an ICMP error, such as port unreachable.
-pub(crate) async fn ask(ends: Ends, send: &Bytes, reply: Option<&Bytes>, clock: Clock) -> Result<(), String> {
+pub(crate) async fn probe(
+    ends: Endpoints,
+    send: &BytePattern,
+    reply: Option<&BytePattern>,
+    clock: Deadline,
+) -> Result<(), String> {
     let asking = async {
         let socket = UdpSocket::bind(ends.from).await?;
         // The kernel reports ICMP errors to connected sockets.
@@ -24,9 +29,9 @@ pub(crate) async fn ask(ends: Ends, send: &Bytes, reply: Option<&Bytes>, clock: 
         Ok::<_, std::io::Error>(buffer)
     };
     match (clock.step("no response", asking).await, reply) {
-        (Ok(Ok(answer)), Some(wanted)) if !wanted.agree_with(&answer) => {
+        (Ok(Ok(answer)), Some(wanted)) if !wanted.matches_prefix(&answer) => {
             let begin = &answer[..answer.len().min(wanted.len())];
-            Err(format!("replied {} instead of {wanted}", Bytes::from(begin)))
+            Err(format!("replied {} instead of {wanted}", BytePattern::from(begin)))
         }
         (Ok(Ok(_)), _) | (Err(_), None) => Ok(()),
         (Ok(Err(error)), _) => Err(io_text(&error)),

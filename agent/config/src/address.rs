@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 /// Returns the reason why other machines cannot reach a host at this address, or `None` if they can.
 #[must_use]
-pub fn fault(address: IpAddr) -> Option<&'static str> {
+pub fn unreachable_reason(address: IpAddr) -> Option<&'static str> {
     unusable(address).or_else(|| {
         if address.is_loopback() {
             Some("a loopback address")
@@ -16,10 +16,10 @@ pub fn fault(address: IpAddr) -> Option<&'static str> {
     })
 }
 
-/// Like [`fault`], but allows loopback addresses (for testing with all agents on one machine) and IPv4 link-local
+/// Like [`unreachable_reason`], but allows loopback addresses (for testing with all agents on one machine) and IPv4 link-local
 /// addresses (for a direct cable between two hosts). IPv6 link-local addresses are rejected because they need an
 /// interface name, which differs between hosts.
-pub(crate) fn gossip_fault(address: IpAddr) -> Option<&'static str> {
+pub(crate) fn invalid_gossip_reason(address: IpAddr) -> Option<&'static str> {
     unusable(address).or_else(|| {
         (address.is_ipv6() && is_link_local(address))
             .then_some("an IPv6 link-local address, whose zone index differs from host to host")

@@ -4,7 +4,7 @@ use std::fmt;
 
 /// A byte pattern in which individual nibbles may be wildcards.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Bytes(Vec<Byte>);
+pub struct BytePattern(Vec<Byte>);
 
 /// The value of a byte and a mask of its significant bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -13,7 +13,7 @@ struct Byte {
     mask: u8,
 }
 
-impl Bytes {
+impl BytePattern {
     /// Parses pairs of hex digits, optionally separated by whitespace. An unpaired digit is a whole byte, and `x`
     /// matches any digit.
     #[must_use]
@@ -34,7 +34,7 @@ impl Bytes {
                 bytes.push(byte);
             }
         }
-        Some(Bytes(bytes))
+        Some(BytePattern(bytes))
     }
 
     /// Returns the number of bytes.
@@ -57,18 +57,18 @@ impl Bytes {
 
     /// Returns whether the pattern matches `data`, up to the length of the shorter one.
     #[must_use]
-    pub fn agree_with(&self, data: &[u8]) -> bool {
+    pub fn matches_prefix(&self, data: &[u8]) -> bool {
         self.0.iter().zip(data).all(|(byte, found)| (byte.value ^ found) & byte.mask == 0)
     }
 }
 
-impl From<&[u8]> for Bytes {
+impl From<&[u8]> for BytePattern {
     fn from(bytes: &[u8]) -> Self {
-        Bytes(bytes.iter().map(|value| Byte { value: *value, mask: 0xff }).collect())
+        BytePattern(bytes.iter().map(|value| Byte { value: *value, mask: 0xff }).collect())
     }
 }
 
-impl fmt::Display for Bytes {
+impl fmt::Display for BytePattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for Byte { value, mask } in &self.0 {
             for shift in [4, 0] {
@@ -88,19 +88,19 @@ mod tests {
 
     #[test]
     fn parses_hex_like_keepalived() {
-        let bytes = Bytes::parse("Ab12f 3 456 546443123").unwrap();
+        let bytes = BytePattern::parse("Ab12f 3 456 546443123").unwrap();
         assert_eq!(bytes.to_string(), "ab120f0345065464431203");
         assert_eq!(bytes.exact().unwrap().len(), bytes.len());
-        assert_eq!(Bytes::parse(&bytes.to_string()), Some(bytes));
-        assert_eq!(Bytes::parse("0g"), None);
-        assert!(Bytes::parse("é").is_none());
+        assert_eq!(BytePattern::parse(&bytes.to_string()), Some(bytes));
+        assert_eq!(BytePattern::parse("0g"), None);
+        assert!(BytePattern::parse("é").is_none());
     }
 
     #[test]
     fn supports_wildcard_nibbles() {
-        let bytes = Bytes::parse("1x X2 x").unwrap();
+        let bytes = BytePattern::parse("1x X2 x").unwrap();
         assert_eq!((bytes.to_string().as_str(), bytes.exact()), ("1xx20x", None));
-        assert!(bytes.agree_with(&[0x1f, 0xf2, 0x05, 9]) && bytes.agree_with(&[0x10]));
-        assert!(!bytes.agree_with(&[0x20]) && !bytes.agree_with(&[0x10, 0x02, 0x10]));
+        assert!(bytes.matches_prefix(&[0x1f, 0xf2, 0x05, 9]) && bytes.matches_prefix(&[0x10]));
+        assert!(!bytes.matches_prefix(&[0x20]) && !bytes.matches_prefix(&[0x10, 0x02, 0x10]));
     }
 }

@@ -6,7 +6,7 @@
 use std::fmt;
 
 use crate::keywords::{Keyword as _, Mode, Portless, Protocol, Track};
-use crate::model::{Definition, PortRange, Service};
+use crate::model::{ClusterConfig, PortRange, Service};
 
 /// A service whose clients also need ports or protocols of `default`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct Companion {
 }
 
 /// A well-known port, and the other ports or protocols that its clients use.
-struct Program {
+struct Application {
     name: &'static str,
     port: u16,
     protocols: &'static [Protocol],
@@ -36,21 +36,26 @@ enum Need {
 
 use Protocol::{Tcp, Udp};
 
-const PROGRAMS: [Program; 10] = [
-    program("FTP", 21, &[Tcp], Need::Ports("data transfers", Tcp)),
-    program("FTP over TLS", 990, &[Tcp], Need::Ports("data transfers", Tcp)),
-    program("TFTP", 69, &[Udp], Need::Ports("data transfers", Udp)),
-    program("the portmapper", 111, &[Tcp, Udp], Need::Ports("its RPC services", Tcp)),
-    program("RTSP", 554, &[Tcp], Need::Ports("audio and video", Udp)),
-    program("SIP", 5060, &[Tcp, Udp], Need::Ports("audio and video", Udp)),
-    program("SIP over TLS", 5061, &[Tcp], Need::Ports("audio and video", Udp)),
-    program("PPTP", 1723, &[Tcp], Need::Tunnel(Portless::Gre)),
-    program("IPsec", 500, &[Udp], Need::Tunnel(Portless::Esp)),
-    program("IPsec", 4500, &[Udp], Need::Tunnel(Portless::Esp)),
+const APPLICATIONS: [Application; 10] = [
+    application("FTP", 21, &[Tcp], Need::Ports("data transfers", Tcp)),
+    application("FTP over TLS", 990, &[Tcp], Need::Ports("data transfers", Tcp)),
+    application("TFTP", 69, &[Udp], Need::Ports("data transfers", Udp)),
+    application("the portmapper", 111, &[Tcp, Udp], Need::Ports("its RPC services", Tcp)),
+    application("RTSP", 554, &[Tcp], Need::Ports("audio and video", Udp)),
+    application("SIP", 5060, &[Tcp, Udp], Need::Ports("audio and video", Udp)),
+    application("SIP over TLS", 5061, &[Tcp], Need::Ports("audio and video", Udp)),
+    application("PPTP", 1723, &[Tcp], Need::Tunnel(Portless::Gre)),
+    application("IPsec", 500, &[Udp], Need::Tunnel(Portless::Esp)),
+    application("IPsec", 4500, &[Udp], Need::Tunnel(Portless::Esp)),
 ];
 
-const fn program(name: &'static str, port: u16, protocols: &'static [Protocol], needs: Need) -> Program {
-    Program { name, port, protocols, needs }
+const fn application(
+    name: &'static str,
+    port: u16,
+    protocols: &'static [Protocol],
+    needs: Need,
+) -> Application {
+    Application { name, port, protocols, needs }
 }
 
 impl fmt::Display for Companion {
@@ -59,7 +64,7 @@ impl fmt::Display for Companion {
     }
 }
 
-impl Definition {
+impl ClusterConfig {
     /// Returns the services whose clients are likely to reach a different host for the other ports or protocols that
     /// they need. There is at most one entry per service.
     #[must_use]
@@ -67,27 +72,30 @@ impl Definition {
         if self.hosts.len() < 2 {
             return Vec::new();
         }
-        let has_some = |service: &&Service| !service.ports.is_empty() && !service.takes_all();
-        let apart = self.services.iter().filter(has_some).filter(|service| !self.goes_with_rest(service));
+        let has_some = |service: &&Service| !service.ports.is_empty() && !service.matches_all_traffic();
+        let apart =
+            self.services.iter().filter(has_some).filter(|service| !self.is_colocated_with_default(service));
         apart.filter_map(|service| self.companion(service)).collect()
     }
 
     fn companion(&self, service: &Service) -> Option<Companion> {
         let serves = service.mode != Mode::Off && service.backends.is_none();
-        let has = |program: &&Program| {
+        let has = |program: &&Application| {
             let protocol = program.protocols.iter().any(|protocol| service.protocols.contains(protocol));
-            protocol && service.ports.iter().any(|range| range.has(program.port))
+            protocol && service.ports.iter().any(|range| range.contains(program.port))
         };
-        let missing = |program: &&Program| match program.needs {
+        let missing = |program: &&Application| match program.needs {
             Need::Ports(_, protocol) => !self.has_free_ports(service, protocol),
-            Need::Tunnel(protocol) => !self.together(service).any(|other| other.portless.contains(&protocol)),
+            Need::Tunnel(protocol) => {
+                !self.colocated_services(service).any(|other| other.portless.contains(&protocol))
+            }
         };
-        let program = PROGRAMS.iter().filter(has).find(missing);
+        let program = APPLICATIONS.iter().filter(has).find(missing);
         let why = match program {
-            Some(Program { name, needs: Need::Ports(what, _), .. }) => {
+            Some(Application { name, needs: Need::Ports(what, _), .. }) => {
                 format!("{name} uses other ports for {what}, which belong to the service `default`")
             }
-            Some(Program { name, needs: Need::Tunnel(protocol), .. }) => {
+            Some(Application { name, needs: Need::Tunnel(protocol), .. }) => {
                 let what = protocol.as_str().to_uppercase();
                 format!(
                     "{name} also sends {what}, which has no ports and therefore belongs to the service `default`"
@@ -105,7 +113,7 @@ impl Definition {
                 let track = if service.track == Track::Sessions { ", track: sessions" } else { "" };
                 format!("add `- {{ name: default, follows: {name}{track} }}` to `services`")
             }
-            (Some(Program { needs: Need::Tunnel(protocol), .. }), _) => {
+            (Some(Application { needs: Need::Tunnel(protocol), .. }), _) => {
                 format!("add `{protocol}` to the `protocols` of {name}")
             }
             _ => format!("add `follows: default` to {name}"),
@@ -115,7 +123,7 @@ impl Definition {
     }
 
     /// Returns whether every client reaches the same host for this service as for `default`.
-    fn goes_with_rest(&self, service: &Service) -> bool {
+    fn is_colocated_with_default(&self, service: &Service) -> bool {
         let usual = Service::default();
         let rest = self.service(&usual.name).unwrap_or(&usual);
         let one_host = service.mode == Mode::Single && rest.mode == Mode::Single;
@@ -125,7 +133,7 @@ impl Definition {
     }
 
     /// Returns the service and all services that share its host assignment.
-    fn together(&self, service: &Service) -> impl Iterator<Item = &Service> {
+    fn colocated_services(&self, service: &Service) -> impl Iterator<Item = &Service> {
         self.services.iter().filter(|other| leader(other) == leader(service))
     }
 
@@ -133,11 +141,11 @@ impl Definition {
     /// the well-known ones.
     fn has_free_ports(&self, service: &Service, protocol: Protocol) -> bool {
         let mut ports = self
-            .together(service)
+            .colocated_services(service)
             .filter(|other| other.protocols.contains(&protocol))
             .flat_map(|other| &other.ports);
         let well_known =
-            |range: &PortRange| PROGRAMS.iter().any(|program| PortRange::one(program.port) == *range);
+            |range: &PortRange| APPLICATIONS.iter().any(|program| PortRange::single(program.port) == *range);
         ports.any(|range| range.last >= 1024 && !well_known(range))
     }
 }

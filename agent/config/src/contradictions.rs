@@ -7,13 +7,13 @@ use std::net::IpAddr;
 
 use crate::keywords::{Affinity, AllFailed, Engine, Flag, Method, Mode, Xdp};
 use crate::model::{
-    Backends, CheckKind, Definition, Gateway, Server, ServerAddress, Service, counts_connections,
+    Backends, CheckKind, ClusterConfig, Gateway, Server, ServerAddress, Service, counts_connections,
 };
 use crate::problem::{Pos, Sink};
 use crate::tree::{Node, Value};
 
 /// A rule: a function that returns the paths of the offending keys, and a message of the form `reason; advice`.
-pub(crate) type Row = (fn(&Definition) -> Vec<String>, &'static str);
+pub(crate) type Row = (fn(&ClusterConfig) -> Vec<String>, &'static str);
 
 const TABLE: &[Row] = &[
     (
@@ -100,7 +100,11 @@ const TABLE: &[Row] = &[
         "the gateways of all services must be on one interface, and it must not be the one that receives client traffic; use another interface",
     ),
     (
-        |d| backends(d, "servers", |_, b| b.gateway.as_ref().is_some_and(|g| other_version(b, g.address))),
+        |d| {
+            backends(d, "servers", |_, b| {
+                b.gateway.as_ref().is_some_and(|g| has_server_of_other_family(b, g.address))
+            })
+        },
         "real servers can only reply through a gateway in their own address family; remove the servers of the other family",
     ),
     (
@@ -128,7 +132,11 @@ const TABLE: &[Row] = &[
         "`engine: nft` does not count connections, so it cannot enforce thresholds; remove `u_threshold` and `l_threshold`, or use `engine: ipvs`",
     ),
     (
-        |d| backends(d, "netmask", |_, b| !by_ipvs(b) && b.netmask.is_some_and(|mask| !mask.is_for_nft())),
+        |d| {
+            backends(d, "netmask", |_, b| {
+                !by_ipvs(b) && b.netmask.is_some_and(|mask| !mask.is_supported_by_nft())
+            })
+        },
         "`engine: nft` can only group clients by /24 (IPv4) or /64 (IPv6); use `255.255.255.0` or `64`, or `engine: ipvs`",
     ),
     (
@@ -151,7 +159,7 @@ const TABLE: &[Row] = &[
         "the service `default` has no `ports` to check; add `port` to the check",
     ),
     (
-        servers_twice,
+        duplicate_servers,
         "this duplicates the entry with the same address and no `port`, which defaults to the service's port; remove one of the two entries",
     ),
     (
@@ -167,12 +175,12 @@ const TABLE: &[Row] = &[
 /// Reports the conflicts in a config that was parsed from `root`. `services` holds the index of each service in the
 /// file's list, and `all` is true if every service could be parsed.
 pub(crate) fn report(
-    definition: &Definition,
+    config: &ClusterConfig,
     root: &Node,
     (services, all): (&[usize], bool),
     sink: &mut Sink,
 ) {
-    for (key, sentence) in definition.contradictions() {
+    for (key, sentence) in config.contradictions() {
         // The service that needs this key may be one that failed to parse.
         if !all && matches!(&*key, "sync" | "ipvs_timeouts") {
             continue;
@@ -186,18 +194,18 @@ pub(crate) fn report(
     }
 }
 
-impl Definition {
+impl ClusterConfig {
     /// Returns the path of each conflicting key, with the reason. The list is empty for any config returned by
     /// [`crate::parse`].
     #[must_use]
     pub fn contradictions(&self) -> Vec<(String, &'static str)> {
-        used(self, TABLE)
+        apply_rules(self, TABLE)
     }
 }
 
 /// Applies the rules in `table` and returns each matching key with its message.
-pub(crate) fn used(definition: &Definition, table: &[Row]) -> Vec<(String, &'static str)> {
-    table.iter().flat_map(|(keys, why)| keys(definition).into_iter().map(move |key| (key, *why))).collect()
+pub(crate) fn apply_rules(config: &ClusterConfig, table: &[Row]) -> Vec<(String, &'static str)> {
+    table.iter().flat_map(|(keys, why)| keys(config).into_iter().map(move |key| (key, *why))).collect()
 }
 
 /// Returns the position to report for a key: that of its value if it is a scalar, that of the key itself if the value
@@ -229,7 +237,7 @@ fn place(root: &Node, services: &[usize], path: &str) -> Pos {
 }
 
 fn by_ipvs(backends: &Backends) -> bool {
-    backends.forwarded_by() == Engine::Ipvs
+    backends.effective_engine() == Engine::Ipvs
 }
 
 /// Whether IPVS uses a separate virtual service for each address and port.
@@ -239,7 +247,7 @@ fn by_address(backends: &Backends) -> bool {
 
 /// Whether a server that sees the clients' own addresses cannot use this gateway because it is in the other address
 /// family.
-fn other_version(backends: &Backends, gateway: IpAddr) -> bool {
+fn has_server_of_other_family(backends: &Backends, gateway: IpAddr) -> bool {
     let other = |server: &Server| match server.address {
         ServerAddress::Ip(address) => address.is_ipv4() != gateway.is_ipv4(),
         ServerAddress::Local => false,
@@ -248,8 +256,8 @@ fn other_version(backends: &Backends, gateway: IpAddr) -> bool {
 }
 
 /// Whether a real server or sorry server of any service has this address.
-fn is_server(definition: &Definition, address: IpAddr) -> bool {
-    let backends = definition.services.iter().filter_map(|service| service.backends.as_ref());
+fn is_server(config: &ClusterConfig, address: IpAddr) -> bool {
+    let backends = config.services.iter().filter_map(|service| service.backends.as_ref());
     let mut addresses = backends.flat_map(|backends| {
         backends.servers.iter().map(|s| s.address).chain(backends.sorry.map(|sorry| sorry.address))
     });
@@ -257,23 +265,22 @@ fn is_server(definition: &Definition, address: IpAddr) -> bool {
 }
 
 /// Finds services with a gateway that use a different engine from the first such service.
-fn gateways_by_two_engines(definition: &Definition) -> Vec<String> {
+fn gateways_by_two_engines(config: &ClusterConfig) -> Vec<String> {
     let answers = |b: &&Backends| b.method == Method::Nat && b.gateway.is_some();
-    let first = definition.services.iter().filter_map(|s| s.backends.as_ref()).find(answers);
-    let first = first.map(Backends::forwarded_by);
-    backends(definition, "engine", |_, b| answers(&b) && Some(b.forwarded_by()) != first)
+    let first = config.services.iter().filter_map(|s| s.backends.as_ref()).find(answers);
+    let first = first.map(Backends::effective_engine);
+    backends(config, "engine", |_, b| answers(&b) && Some(b.effective_engine()) != first)
 }
 
 /// Finds gateways that are on a host's service interface, or on a different interface from the first gateway.
-fn gateways_elsewhere(definition: &Definition) -> Vec<String> {
-    let gateways =
-        definition.services.iter().filter_map(|service| service.backends.as_ref()?.gateway.as_ref());
+fn gateways_elsewhere(config: &ClusterConfig) -> Vec<String> {
+    let gateways = config.services.iter().filter_map(|service| service.backends.as_ref()?.gateway.as_ref());
     let first = gateways.map(|gateway| &gateway.interface).next();
     let wrong = |gateway: &Gateway| {
         Some(&gateway.interface) != first
-            || definition.hosts.iter().any(|host| host.interface == gateway.interface)
+            || config.hosts.iter().any(|host| host.interface == gateway.interface)
     };
-    backends(definition, "gateway.interface", |_, b| {
+    backends(config, "gateway.interface", |_, b| {
         b.method == Method::Nat && b.gateway.as_ref().is_some_and(wrong)
     })
 }
@@ -283,8 +290,8 @@ fn port_count(service: &Service) -> usize {
 }
 
 /// Returns the path of `key` under `backends` for each service that matches `uses`.
-fn backends(definition: &Definition, key: &str, uses: impl Fn(&Service, &Backends) -> bool) -> Vec<String> {
-    let indexed = definition.services.iter().enumerate();
+fn backends(config: &ClusterConfig, key: &str, uses: impl Fn(&Service, &Backends) -> bool) -> Vec<String> {
+    let indexed = config.services.iter().enumerate();
     let used = indexed.filter(|(_, service)| service.backends.as_ref().is_some_and(|b| uses(service, b)));
     used.map(|(i, _)| format!("services[{i}].backends.{key}")).collect()
 }
@@ -292,10 +299,10 @@ fn backends(definition: &Definition, key: &str, uses: impl Fn(&Service, &Backend
 /// Finds cluster hosts that are listed as real servers although the forwarded packets would not carry a director's
 /// source MAC address. Forwarded packets are addressed to the VIP, and a host filters them by slice unless they have
 /// that source MAC. IPVS does not set it, and XDP does not check it.
-fn hosts_as_servers(definition: &Definition, untold: impl Fn(&Backends) -> bool) -> Vec<String> {
-    let is_host = |address| matches!(address, ServerAddress::Ip(ip) if definition.is_host(ip));
+fn hosts_as_servers(config: &ClusterConfig, untold: impl Fn(&Backends) -> bool) -> Vec<String> {
+    let is_host = |address| matches!(address, ServerAddress::Ip(ip) if config.is_host(ip));
     let mut keys = Vec::new();
-    for (i, service) in definition.services.iter().enumerate() {
+    for (i, service) in config.services.iter().enumerate() {
         let Some(backends) = service.backends.as_ref().filter(|b| untold(b)) else { continue };
         let hosts = backends.servers.iter().enumerate().filter(|(_, server)| is_host(server.address));
         keys.extend(hosts.map(|(j, _)| format!("services[{i}].backends.servers[{j}].address")));
@@ -307,15 +314,15 @@ fn hosts_as_servers(definition: &Definition, untold: impl Fn(&Backends) -> bool)
 }
 
 /// Finds servers whose explicit port equals the default port of another entry with the same address.
-fn servers_twice(definition: &Definition) -> Vec<String> {
+fn duplicate_servers(config: &ClusterConfig) -> Vec<String> {
     let mut keys = Vec::new();
-    for (i, service) in definition.services.iter().enumerate() {
+    for (i, service) in config.services.iter().enumerate() {
         // If the service has several ports, nftables forwards one entry to the port that the client used and the other
         // to its explicit port, so the two are distinct servers.
         let backends = service.backends.as_ref().filter(|b| port_count(service) == 1 || by_ipvs(b));
         let servers = backends.map_or(&[][..], |backends| &backends.servers);
         let without = |address| servers.iter().any(|s| s.address == address && s.port.is_none());
-        let usual = |port| service.ports.iter().any(|range| range.has(port));
+        let usual = |port| service.ports.iter().any(|range| range.contains(port));
         let again =
             servers.iter().enumerate().filter(|(_, s)| s.port.is_some_and(usual) && without(s.address));
         keys.extend(again.map(|(j, _)| format!("services[{i}].backends.servers[{j}].port")));
@@ -327,7 +334,7 @@ fn is_default(service: &Service) -> bool {
     service.ports.is_empty()
 }
 
-fn services(definition: &Definition, key: &str, uses: fn(&Service) -> bool) -> Vec<String> {
-    let indexed = definition.services.iter().enumerate();
+fn services(config: &ClusterConfig, key: &str, uses: fn(&Service) -> bool) -> Vec<String> {
+    let indexed = config.services.iter().enumerate();
     indexed.filter(|(_, service)| uses(service)).map(|(i, _)| format!("services[{i}].{key}")).collect()
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// The reason why a duration could not be parsed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum NotADuration {
+pub(crate) enum ParseDurationError {
     /// A number without a unit.
     NoUnit,
     /// A number with an unknown unit.
@@ -46,31 +46,31 @@ const OTHER_UNITS: [(&str, &str); 17] = [
 ];
 
 /// Parses a duration. The number of digits is limited so that the arithmetic cannot overflow.
-pub(crate) fn parse(text: &str) -> Result<Duration, NotADuration> {
+pub(crate) fn parse(text: &str) -> Result<Duration, ParseDurationError> {
     let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, unit) = text.split_at(split);
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let dotted = number.contains('.');
     if whole.is_empty() || fraction.contains('.') || (dotted && fraction.is_empty()) {
-        return Err(NotADuration::NoNumber);
+        return Err(ParseDurationError::NoNumber);
     }
     if unit.is_empty() {
-        return Err(NotADuration::NoUnit);
+        return Err(ParseDurationError::NoUnit);
     }
     let Some((_, unit_ms)) = UNITS.iter().find(|(name, _)| *name == unit) else {
-        return Err(NotADuration::Unit { right: right_unit(number, unit) });
+        return Err(ParseDurationError::Unit { right: suggest_unit(number, unit) });
     };
     if whole.len() > 12 {
         return Ok(Duration::MAX);
     }
     if fraction.len() > 9 {
-        return Err(NotADuration::TooFine);
+        return Err(ParseDurationError::TooFine);
     }
-    let digits: u128 = format!("{whole}{fraction}").parse().map_err(|_| NotADuration::NoNumber)?;
+    let digits: u128 = format!("{whole}{fraction}").parse().map_err(|_| ParseDurationError::NoNumber)?;
     let scale = 10_u128.pow(u32::try_from(fraction.len()).unwrap_or(0));
     let scaled = digits * u128::from(*unit_ms);
     if !scaled.is_multiple_of(scale) {
-        return Err(NotADuration::TooFine);
+        return Err(ParseDurationError::TooFine);
     }
     Ok(Duration::from_millis(u64::try_from(scaled / scale).unwrap_or(u64::MAX)))
 }
@@ -81,7 +81,7 @@ pub(crate) fn with_units(number: &str, fits: impl Fn(Duration) -> bool) -> Vec<S
     UNITS.iter().rev().map(complete).filter(|text| parse(text).is_ok_and(&fits)).collect()
 }
 
-fn right_unit(number: &str, unit: &str) -> Option<String> {
+fn suggest_unit(number: &str, unit: &str) -> Option<String> {
     let bare = unit.trim().to_ascii_lowercase();
     if matches!(bare.as_str(), "d" | "day" | "days") {
         let hours = number.parse::<u16>().ok()?.checked_mul(24)?;
@@ -134,23 +134,23 @@ mod tests {
 
     #[test]
     fn reports_why_a_duration_is_invalid() {
-        let unit = |right: &str| NotADuration::Unit { right: Some(right.to_owned()) };
+        let unit = |right: &str| ParseDurationError::Unit { right: Some(right.to_owned()) };
         for (text, why) in [
-            ("100", NotADuration::NoUnit),
-            ("1.5", NotADuration::NoUnit),
+            ("100", ParseDurationError::NoUnit),
+            ("1.5", ParseDurationError::NoUnit),
             ("100 ms", unit("100ms")),
             ("5min", unit("5m")),
             ("2S", unit("2s")),
             ("3d", unit("72h")),
-            ("3us", NotADuration::Unit { right: None }),
-            ("0.5ms", NotADuration::TooFine),
-            ("0.0000000001h", NotADuration::TooFine),
-            ("", NotADuration::NoNumber),
-            ("ms", NotADuration::NoNumber),
-            ("-1s", NotADuration::NoNumber),
-            ("1.s", NotADuration::NoNumber),
-            (".5s", NotADuration::NoNumber),
-            ("1.2.3s", NotADuration::NoNumber),
+            ("3us", ParseDurationError::Unit { right: None }),
+            ("0.5ms", ParseDurationError::TooFine),
+            ("0.0000000001h", ParseDurationError::TooFine),
+            ("", ParseDurationError::NoNumber),
+            ("ms", ParseDurationError::NoNumber),
+            ("-1s", ParseDurationError::NoNumber),
+            ("1.s", ParseDurationError::NoNumber),
+            (".5s", ParseDurationError::NoNumber),
+            ("1.2.3s", ParseDurationError::NoNumber),
         ] {
             assert_eq!(parse(text), Err(why), "{text}");
         }

@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 
-use crate::nearest::{other_name, same_letters, within};
-use crate::problem::{Pos, Sink, shown};
+use crate::nearest::{find_normalized, find_synonym, find_within_distance};
+use crate::problem::{Pos, Sink, quote_value};
 use crate::schema::{self, Key, Section};
 use crate::slot::Slot;
 use crate::tree::{Node, Value};
@@ -25,15 +25,15 @@ impl<'n> Fields<'n> {
         let entries = match &slot.node.value {
             Value::Mapping(entries) => entries,
             Value::Null => {
-                slot.wrong(sink, "has no value");
+                slot.report_invalid(sink, "has no value");
                 return None;
             }
             Value::Scalar { text, .. } => {
-                slot.wrong_text(sink, text);
+                slot.report_invalid_text(sink, text);
                 return None;
             }
             Value::List(_) => {
-                slot.wrong(sink, "is a list");
+                slot.report_invalid(sink, "is a list");
                 return None;
             }
         };
@@ -78,7 +78,7 @@ impl<'n> Fields<'n> {
                 continue;
             };
             if let Some(first) = seen.insert(text, key.at) {
-                sink.report(key.at, format!("the key {} appears twice", shown(text)))
+                sink.report(key.at, format!("the key {} appears twice", quote_value(text)))
                     .expected("each key only once")
                     .hint(format!("the first one is on line {}", first.line));
                 seen.insert(text, first);
@@ -93,7 +93,7 @@ impl<'n> Fields<'n> {
     }
 
     fn put(&mut self, key: &'static Key, key_at: Pos, node: &'n Node) {
-        self.slots.insert(key.name, Slot::of_key(key.name, key.expected, key_at, node));
+        self.slots.insert(key.name, Slot::for_key(key.name, key.expected, key_at, node));
     }
 
     /// Reports an unknown key. An obvious misspelling of a known key is then treated as that key, so that its value is
@@ -103,16 +103,16 @@ impl<'n> Fields<'n> {
         let absent: Vec<&'static str> =
             here.names().filter(|known| !self.slots.contains_key(known)).collect();
         let absent = absent.iter().copied();
-        let slip = same_letters(name, absent.clone())
-            .or_else(|| other_name(name, here.other_names, absent.clone()))
-            .or_else(|| within(name, 1, absent.clone()));
+        let slip = find_normalized(name, absent.clone())
+            .or_else(|| find_synonym(name, here.synonyms, absent.clone()))
+            .or_else(|| find_within_distance(name, 1, absent.clone()));
         let elsewhere = places(name, here);
         let near = match slip {
             Some(slip) => Some(slip),
-            None if elsewhere.is_empty() => within(name, usize::MAX, absent),
+            None if elsewhere.is_empty() => find_within_distance(name, usize::MAX, absent),
             None => None,
         };
-        let draft = sink.report(at, format!("unknown key {} {}", shown(name), here.place));
+        let draft = sink.report(at, format!("unknown key {} {}", quote_value(name), here.place));
         if let Some(right) = near {
             draft.did_you_mean(right);
             if let Some(key) = self.key(right) {
@@ -144,8 +144,8 @@ fn places(name: &str, here: &Section) -> Vec<&'static str> {
 
 fn near_elsewhere(name: &str, here: &Section) -> Option<(&'static str, &'static str)> {
     others(here).find_map(|section| {
-        let right =
-            same_letters(name, section.names()).or_else(|| within(name, usize::MAX, section.names()))?;
+        let right = find_normalized(name, section.names())
+            .or_else(|| find_within_distance(name, usize::MAX, section.names()))?;
         Some((right, section.place))
     })
 }

@@ -1,12 +1,12 @@
 //! Parses and validates the cluster configuration, a single YAML file that is identical on every host.
 //!
-//! [`parse`] turns the text into a [`Definition`], or into [`Problems`], which lists all errors in the file at once.
+//! [`parse`] turns the text into a [`ClusterConfig`], or into [`Problems`], which lists all errors in the file at once.
 //! Each error has the file, line and column, what was expected, and the closest valid name. The crate is pure: it does
 //! not access files, clocks or the network.
 //!
 //! Parsing proceeds in stages: `tree` (converts text to nodes with positions) → `schema` (lists the keys of each
 //! section) → `fields` and `slot` (validate one mapping and one value) → `read/*` (one file per config section,
-//! including the rules that relate sections) → [`Definition`]. `print` does the reverse.
+//! including the rules that relate sections) → [`ClusterConfig`]. `print` does the reverse.
 //!
 //! The crate deliberately avoids serde's derive, which stops at the first error and yields numbers without the text
 //! that the user typed (`0x50`, `1e3`). Instead, the tree is built from the events of the parser underlying
@@ -19,13 +19,13 @@ mod contradictions;
 mod decode;
 mod duration;
 mod fields;
+mod ineffective_keys;
 mod json_schema;
 mod keywords;
 mod limits;
 mod mac;
 mod model;
 mod nearest;
-mod not_yet;
 mod notes;
 mod print;
 mod problem;
@@ -35,10 +35,11 @@ mod slot;
 mod syntax;
 mod tree;
 
-pub use address::fault as address_fault;
-pub use bytes::Bytes;
+pub use address::unreachable_reason as address_fault;
+pub use bytes::BytePattern;
 pub use companions::Companion;
 pub use decode::decode;
+pub use ineffective_keys::IneffectiveKey;
 pub use json_schema::json_schema;
 pub use keywords::{
     Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless, Protocol, Rcode,
@@ -47,11 +48,10 @@ pub use keywords::{
 pub use limits::*;
 pub use mac::{MacAddr, MacParseError};
 pub use model::{
-    Backends, Check, CheckKind, ClientCertificate, ConnectionSync, Definition, Gateway, Host, IpvsTimeouts,
-    Metrics, Netmask, PortRange, Quorum, Server, ServerAddress, Service, ServiceHost, Sorry, Timing,
-    TlsOptions, Tunnel,
+    Backends, Check, CheckKind, ClientCertificate, ClusterConfig, ConnectionSync, Gateway, Host,
+    IpvsTimeouts, Metrics, Netmask, PortRange, Quorum, Server, ServerAddress, Service, ServiceHost,
+    SorryServer, Timing, TlsOptions, Tunnel,
 };
-pub use not_yet::NotYet;
 pub use notes::Note;
 pub use print::services_to_yaml;
 pub use problem::{Problem, Problems};
@@ -59,18 +59,18 @@ pub use problem::{Problem, Problems};
 /// Parses and validates a cluster configuration.
 ///
 /// `file_name` is only used in messages, and no file is opened. Relative paths in the result (such as
-/// [`Definition::secret_file`]) are returned as written. The caller must resolve them against the directory of the
+/// [`ClusterConfig::secret_file`]) are returned as written. The caller must resolve them against the directory of the
 /// config file.
 ///
 /// # Errors
 ///
 /// Returns [`Problems`] with all errors in file order. If the text is not valid YAML, only the syntax error is
 /// reported, because the rest cannot be trusted.
-pub fn parse(file_name: &str, text: &str) -> Result<Definition, Problems> {
+pub fn parse(file_name: &str, text: &str) -> Result<ClusterConfig, Problems> {
     let mut sink = problem::Sink::default();
-    let definition = tree::build(text, &mut sink).and_then(|root| read::definition(&root, &mut sink));
-    match definition {
-        Some(definition) if sink.is_empty() => Ok(definition),
+    let config = tree::build(text, &mut sink).and_then(|root| read::config(&root, &mut sink));
+    match config {
+        Some(config) if sink.is_empty() => Ok(config),
         _ => Err(sink.into_problems(file_name, text)),
     }
 }

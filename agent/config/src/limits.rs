@@ -27,13 +27,13 @@ pub const MAX_PORTS: usize = 64;
 /// Maximum number of real servers per service.
 pub const MAX_SERVERS: usize = 256;
 /// The interface that the agent creates on each host to hold the VIPs. A host cannot use this name for its `interface`.
-pub const SHARED_DEVICE: &str = "onemac0";
+pub const VIP_INTERFACE: &str = "onemac0";
 /// The interface that the agent creates for the real servers' gateway.
-pub const GATEWAY_DEVICE: &str = "onemac1";
+pub const GATEWAY_INTERFACE: &str = "onemac1";
 
 /// Whether this is the name of an interface that an agent creates: one of the two names above, optionally with the
 /// suffix `-NAME` for an additional instance on the same host.
 #[must_use]
-pub fn is_agents_device(name: &str) -> bool {
-    matches!(name.split('-').next(), Some(SHARED_DEVICE | GATEWAY_DEVICE))
+pub fn is_agent_interface(name: &str) -> bool {
+    matches!(name.split('-').next(), Some(VIP_INTERFACE | GATEWAY_INTERFACE))
 }

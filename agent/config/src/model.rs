@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::bytes::Bytes;
+use crate::bytes::BytePattern;
 use crate::keywords::{
     Affinity, AllFailed, Engine, Flag, Link, Method, Mode, Partition, Portless, Protocol, Rcode, RecordType,
     Scheduler, Track, Xdp,
@@ -15,7 +15,7 @@ use crate::mac::MacAddr;
 
 /// The configuration of a cluster, which is identical on all of its hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Definition {
+pub struct ClusterConfig {
     /// The cluster's name, `[a-z0-9-]`, 1 to 32 characters.
     pub cluster: String,
     /// Path of the shared secret as written in the config, relative to the config file.
@@ -55,7 +55,7 @@ pub struct Definition {
     pub services: Vec<Service>,
 }
 
-impl Definition {
+impl ClusterConfig {
     /// The prefix length of a VIP: the configured one, or else 32 for IPv4 and 128 for IPv6.
     #[must_use]
     pub fn prefix_length(&self, vip: IpAddr) -> u8 {
@@ -156,13 +156,13 @@ pub struct PortRange {
 impl PortRange {
     /// Creates a range that contains a single port.
     #[must_use]
-    pub const fn one(port: u16) -> Self {
+    pub const fn single(port: u16) -> Self {
         Self { first: port, last: port }
     }
 
     /// Whether the range contains the port.
     #[must_use]
-    pub const fn has(self, port: u16) -> bool {
+    pub const fn contains(self, port: u16) -> bool {
         self.first <= port && port <= self.last
     }
 
@@ -218,7 +218,7 @@ impl Service {
     /// Whether the service matches all traffic to its VIPs, including protocols without ports. This requires all TCP
     /// and UDP ports.
     #[must_use]
-    pub fn takes_all(&self) -> bool {
+    pub fn matches_all_traffic(&self) -> bool {
         self.ports.contains(&PortRange { first: 1, last: u16::MAX })
             && [Protocol::Tcp, Protocol::Udp].iter().all(|protocol| self.protocols.contains(protocol))
             && self.backends.is_none()
@@ -228,8 +228,8 @@ impl Service {
     /// Returns the port on which to probe the service's servers: the check's port if it belongs to the service, or else
     /// the first service port that a server might listen on. Returns `None` for a service without a port list.
     #[must_use]
-    pub fn port_to_try(&self, of_check: Option<u16>) -> Option<u16> {
-        let has = |port: &u16| self.ports.iter().any(|range| range.has(*port));
+    pub fn probe_port(&self, of_check: Option<u16>) -> Option<u16> {
+        let has = |port: &u16| self.ports.iter().any(|range| range.contains(*port));
         let mut ports = self.ports.iter().flat_map(|range| range.first..=range.last);
         let first = self.ports.first()?.first;
         of_check.filter(has).or_else(|| ports.find(|port| *port != FTP_DATA)).or(Some(first))
@@ -267,7 +267,7 @@ impl Default for Service {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ServiceHost {
     /// The host's name as spelled in the top-level `hosts`. A single-host config may name a host that will be added
-    /// later. [`Definition::not_yet`] reports that, so an agent never runs with such a config.
+    /// later. [`ClusterConfig::ineffective_keys`] reports that, so an agent never runs with such a config.
     pub name: String,
     /// The host's weight for this service, 0 to 100, or `None` to use the host's own weight. With [`Mode::Single`], it
     /// only matters whether the weight is 0.
@@ -325,9 +325,9 @@ pub enum CheckKind {
     /// A UDP datagram is not rejected, or gets the expected reply.
     Udp {
         /// The payload to send.
-        send: Bytes,
+        send: BytePattern,
         /// The expected prefix of the reply. If empty, any reply matches. If `None`, no reply is required.
-        reply: Option<Bytes>,
+        reply: Option<BytePattern>,
     },
     /// A DNS query gets the expected response.
     Dns {
@@ -404,7 +404,7 @@ pub struct Backends {
     /// services. If `None`, there is one virtual service per address, protocol and port.
     pub fwmark: Option<u32>,
     /// The VIP through which the servers route their replies. Only `nat` uses it, and with any other method
-    /// [`Definition::not_yet`] reports it.
+    /// [`ClusterConfig::ineffective_keys`] reports it.
     pub gateway: Option<Gateway>,
     /// With [`Method::Nat`], whether servers see the director's address instead of the client's.
     pub snat: bool,
@@ -414,7 +414,7 @@ pub struct Backends {
     /// The minimum number of healthy servers. Below it, clients are sent to the sorry server.
     pub quorum: Quorum,
     /// The fallback server, used while fewer servers are healthy than `quorum` requires.
-    pub sorry: Option<Sorry>,
+    pub sorry: Option<SorryServer>,
     /// The time over which a recovered server ramps up to its full weight, 1 s to 1 h. If `None`, it gets its full
     /// weight immediately.
     pub slow_start: Option<Duration>,
@@ -445,9 +445,9 @@ impl Backends {
     /// Returns the engine in use, which is never [`Engine::Auto`]. That resolves to nftables unless a setting is
     /// supported [only by IPVS](Self::only_by_ipvs).
     #[must_use]
-    pub fn forwarded_by(&self) -> Engine {
+    pub fn effective_engine(&self) -> Engine {
         match self.engine {
-            Engine::Auto if self.only_by_ipvs().is_some() => Engine::Ipvs,
+            Engine::Auto if self.ipvs_only_setting().is_some() => Engine::Ipvs,
             Engine::Auto => Engine::Nft,
             named => named,
         }
@@ -455,13 +455,13 @@ impl Backends {
 
     /// Returns the first setting that only IPVS supports, as it is written in the config.
     #[must_use]
-    pub fn only_by_ipvs(&self) -> Option<String> {
+    pub fn ipvs_only_setting(&self) -> Option<String> {
         let settings = [
             (self.method == Method::Tunnel, "method: tunnel".to_owned()),
             (counts_connections(self.scheduler), format!("scheduler: {}", self.scheduler)),
             (self.flags.contains(&Flag::Ops), "flags: [ops]".to_owned()),
             (self.servers.iter().any(|server| server.u_threshold > 0), "u_threshold".to_owned()),
-            (self.netmask.is_some_and(|mask| !mask.is_for_nft()), "netmask".to_owned()),
+            (self.netmask.is_some_and(|mask| !mask.is_supported_by_nft()), "netmask".to_owned()),
         ];
         settings.into_iter().find_map(|(is_set, setting)| is_set.then_some(setting))
     }
@@ -499,7 +499,7 @@ pub enum Netmask {
 
 impl Netmask {
     /// Whether nftables can group clients by this prefix length, as it does for `affinity: network`.
-    pub(crate) fn is_for_nft(self) -> bool {
+    pub(crate) fn is_supported_by_nft(self) -> bool {
         matches!(self, Netmask::V4(24 | 32) | Netmask::V6(64 | 128))
     }
 }
@@ -524,7 +524,7 @@ pub enum ServerAddress {
 
 /// The fallback server, used when too few real servers are healthy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Sorry {
+pub struct SorryServer {
     /// Address of the server.
     pub address: ServerAddress,
     /// See [`Server::port`].
@@ -537,7 +537,7 @@ pub struct Server {
     /// Address of the server.
     pub address: ServerAddress,
     /// The server's port, if it differs from the service's. Only `nat` rewrites ports, and with any other method
-    /// [`Definition::not_yet`] reports it.
+    /// [`ClusterConfig::ineffective_keys`] reports it.
     pub port: Option<u16>,
     /// The server's share relative to the other servers, 0 to 65,535. A server with weight 0 gets no new connections.
     pub weight: u16,

@@ -4,7 +4,7 @@
 const LONGEST: usize = 40;
 
 /// Synonyms used by other software. One is only suggested if our equivalent is among the candidates.
-const OTHER_NAMES: &[(&str, &str)] = &[
+const SYNONYMS: &[(&str, &str)] = &[
     ("maglev", "mh"),
     ("round_robin", "rr"),
     ("least_connections", "lc"),
@@ -35,19 +35,19 @@ const OTHER_NAMES: &[(&str, &str)] = &[
 
 /// Returns the entry of `names` that the user most likely meant by `wrong`.
 pub(crate) fn nearest<'a>(wrong: &str, names: impl Iterator<Item = &'a str> + Clone) -> Option<&'a str> {
-    same_letters(wrong, names.clone())
-        .or_else(|| other_name(wrong, OTHER_NAMES, names.clone()))
-        .or_else(|| within(wrong, usize::MAX, names))
+    find_normalized(wrong, names.clone())
+        .or_else(|| find_synonym(wrong, SYNONYMS, names.clone()))
+        .or_else(|| find_within_distance(wrong, usize::MAX, names))
 }
 
 /// Finds a name that differs only in case, `-` and `_`, such as `drain-timeout` or `drainTimeout`.
-pub(crate) fn same_letters<'a>(wrong: &str, mut names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+pub(crate) fn find_normalized<'a>(wrong: &str, mut names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let wrong = letters(wrong)?;
     names.find(|name| letters(name).as_ref() == Some(&wrong))
 }
 
 /// Looks up `wrong` in a table of (synonym, valid name) pairs and returns the valid name if it is in `names`.
-pub(crate) fn other_name<'a>(
+pub(crate) fn find_synonym<'a>(
     wrong: &str,
     table: &[(&str, &str)],
     names: impl Iterator<Item = &'a str> + Clone,
@@ -61,7 +61,11 @@ pub(crate) fn other_name<'a>(
 
 /// Returns the name with the smallest edit distance (insertions, deletions, swaps). The distance may not exceed `most`
 /// or a limit proportional to the length: one typo for three letters, two for six.
-pub(crate) fn within<'a>(wrong: &str, most: usize, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+pub(crate) fn find_within_distance<'a>(
+    wrong: &str,
+    most: usize,
+    names: impl Iterator<Item = &'a str>,
+) -> Option<&'a str> {
     let wrong = letters(wrong)?;
     names
         .filter_map(|name| {

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::keywords::{Mode, Partition};
-use crate::model::{CheckKind, Definition, PortRange, Service};
+use crate::model::{CheckKind, ClusterConfig, PortRange, Service};
 
 /// A warning and its suggested fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,8 +26,8 @@ const DATABASES: [(u16, &str); 6] = [
 
 /// The largest total numbers of slices and real servers, across all services, at which failover in
 /// `test-env/bench/size` is barely slower than usual.
-const SLICES_TRIED: u32 = 64 * 1024;
-const SERVERS_TRIED: usize = 640;
+const MAX_TESTED_SLICES: u32 = 64 * 1024;
+const MAX_TESTED_SERVERS: usize = 640;
 
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -35,7 +35,7 @@ impl fmt::Display for Note {
     }
 }
 
-impl Definition {
+impl ClusterConfig {
     /// Returns warnings about services whose clients also need another service, databases that could end up with two
     /// writers, services and routers without a health check, and more slices or real servers than have been tested.
     #[must_use]
@@ -48,7 +48,7 @@ impl Definition {
             .chain(self.writers())
             .chain(self.unchecked())
             .chain(self.unprivileged_signals())
-            .chain(self.ways_out())
+            .chain(self.unchecked_uplink())
             .chain(self.size())
             .chain(self.many_servers())
             .collect()
@@ -71,12 +71,12 @@ impl Definition {
     /// on every move.
     fn size(&self) -> Option<Note> {
         let services = self.services.len() as u32;
-        (services * self.slices > SLICES_TRIED).then(|| Note {
+        (services * self.slices > MAX_TESTED_SLICES).then(|| Note {
             what: format!(
                 "{services} services with {} slices each: moving that many slices takes the kernel several seconds, which delays failover",
                 self.slices
             ),
-            advice: format!("use `slices: {}`, or merge services so that each has more ports", 1 << (SLICES_TRIED / services).ilog2()),
+            advice: format!("use `slices: {}`, or merge services so that each has more ports", 1 << (MAX_TESTED_SLICES / services).ilog2()),
         })
     }
 
@@ -84,8 +84,8 @@ impl Definition {
     fn many_servers(&self) -> Option<Note> {
         let backends = self.services.iter().filter_map(|service| service.backends.as_ref());
         let servers: usize = backends.map(|backends| backends.servers.len()).sum();
-        (servers > SERVERS_TRIED).then(|| Note {
-            what: format!("{servers} real servers across all services: onemac has only been tested with up to {SERVERS_TRIED}"),
+        (servers > MAX_TESTED_SERVERS).then(|| Note {
+            what: format!("{servers} real servers across all services: onemac has only been tested with up to {MAX_TESTED_SERVERS}"),
             advice: "merge services that have the same servers into one with several ports, or test a failover before you rely on this setup".into(),
         })
     }
@@ -93,7 +93,7 @@ impl Definition {
     /// Warns about single-writer databases, recognised by their well-known ports, that could end up with two writers.
     fn writers(&self) -> impl Iterator<Item = Note> {
         let writer = |service: &Service| {
-            let has = |(port, _): &&(u16, &str)| service.ports.contains(&PortRange::one(*port));
+            let has = |(port, _): &&(u16, &str)| service.ports.contains(&PortRange::single(*port));
             let (_, name) = DATABASES.iter().find(has)?;
             let keeps =
                 service.mode == Mode::Single && !service.cut_connections && service.backends.is_none();
@@ -126,7 +126,7 @@ impl Definition {
     }
 
     /// Warns about a router without a health check, which would keep accepting clients after losing its uplink.
-    fn ways_out(&self) -> Option<Note> {
+    fn unchecked_uplink(&self) -> Option<Note> {
         let is_checked = self.service("default").is_some_and(|service| service.check.is_some());
         (self.router && !is_checked && self.hosts.len() > 1).then(|| Note {
             what: "router: if a host loses its uplink, there is no failover and its clients cannot reach other networks".into(),

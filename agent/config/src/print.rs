@@ -8,12 +8,12 @@ use std::ops::RangeInclusive;
 use crate::duration;
 use crate::keywords::{Affinity, AllFailed, Rcode, RecordType, Track, Xdp};
 use crate::model::{
-    Backends, Check, CheckKind, Definition, Gateway, Host, IpvsTimeouts, Netmask, Quorum, Server,
-    ServerAddress, Service, ServiceHost, Sorry, TlsOptions, Tunnel,
+    Backends, Check, CheckKind, ClusterConfig, Gateway, Host, IpvsTimeouts, Netmask, Quorum, Server,
+    ServerAddress, Service, ServiceHost, SorryServer, TlsOptions, Tunnel,
 };
-use crate::read::{dotted, print_range};
+use crate::read::{ipv4_netmask, print_range};
 
-impl Definition {
+impl ClusterConfig {
     /// Formats the config as YAML that round-trips through [`crate::parse`]. Equivalent files produce identical output.
     /// Hosts compare this text with each other, even across versions, so newer keys are omitted when they have their
     /// default value.
@@ -117,7 +117,7 @@ impl Out {
         }
         match &service.follows {
             Some(leader) => self.line(4, "follows", text(leader)),
-            None => self.shared_by(service, affinity),
+            None => self.distribution(service, affinity),
         }
         if service.track != Track::Auto {
             self.line(4, "track", service.track);
@@ -137,7 +137,7 @@ impl Out {
     }
 
     /// Writes the keys that control which hosts serve a service and how clients are distributed among them.
-    fn shared_by(&mut self, service: &Service, affinity: Affinity) {
+    fn distribution(&mut self, service: &Service, affinity: Affinity) {
         self.line(4, "mode", service.mode);
         if !service.hosts.is_empty() {
             self.line(4, "hosts", list(service.hosts.iter().map(service_host)));
@@ -317,7 +317,7 @@ impl Flow {
 
 fn netmask(mask: Netmask) -> String {
     match mask {
-        Netmask::V4(length) => dotted(length).to_string(),
+        Netmask::V4(length) => ipv4_netmask(length).to_string(),
         Netmask::V6(length) => length.to_string(),
     }
 }
@@ -337,7 +337,7 @@ fn gateway(gateway: &Gateway) -> String {
     out.end()
 }
 
-fn sorry(sorry: &Sorry) -> String {
+fn sorry(sorry: &SorryServer) -> String {
     let mut out = Flow::default();
     out.key("address", server_address(sorry.address));
     out.some("port", sorry.port);

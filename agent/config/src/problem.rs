@@ -68,7 +68,7 @@ impl<'a> IntoIterator for &'a Problems {
 impl Problem {
     /// Returns the one-line message without the source excerpt.
     #[must_use]
-    pub fn sentence(&self) -> String {
+    pub fn message(&self) -> String {
         let mut text = format!("{}:{}:{}: {}", self.file, self.line, self.column, self.what);
         if let Some(expected) = &self.expected {
             text.push_str("; expected ");
@@ -84,7 +84,7 @@ impl Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.sentence())?;
+        f.write_str(&self.message())?;
         f.write_str(&self.excerpt)
     }
 }
@@ -125,7 +125,7 @@ impl Draft {
     }
 
     pub(crate) fn did_you_mean(&mut self, right: impl fmt::Display) -> &mut Self {
-        self.hint(format!("did you mean {}?", shown(&right.to_string())))
+        self.hint(format!("did you mean {}?", quote_value(&right.to_string())))
     }
 }
 
@@ -214,7 +214,7 @@ fn is_format(c: char) -> bool {
 }
 
 /// Formats a value for an error message: truncated, in backticks, and with terminal control characters escaped.
-pub(crate) fn shown(text: &str) -> String {
+pub(crate) fn quote_value(text: &str) -> String {
     const MOST: usize = 64;
     let mut short = String::new();
     for (i, c) in text.chars().enumerate() {
@@ -237,8 +237,8 @@ mod tests {
 
     #[test]
     fn terminal_control_characters_are_escaped() {
-        assert_eq!(shown("a\u{1b}[31mb"), "`a\\u{1b}[31mb`");
-        assert_eq!(shown(&"x".repeat(70)), format!("`{}…`", "x".repeat(64)));
+        assert_eq!(quote_value("a\u{1b}[31mb"), "`a\\u{1b}[31mb`");
+        assert_eq!(quote_value(&"x".repeat(70)), format!("`{}…`", "x".repeat(64)));
         let line = format!("{}\u{1b}[31m{}", "a".repeat(100), "b".repeat(100));
         let cut = excerpt(&[&line], Pos { line: 1, column: 101, width: 500 });
         assert!(!cut.contains('\u{1b}'), "{cut}");

@@ -8,7 +8,7 @@ pub(crate) struct Section {
     /// Keys of the mapping, in the order in which messages list them.
     pub(crate) keys: &'static [Key],
     /// Synonyms that other software uses for these keys, each paired with our name.
-    pub(crate) other_names: &'static [(&'static str, &'static str)],
+    pub(crate) synonyms: &'static [(&'static str, &'static str)],
 }
 
 /// A key of a mapping.
@@ -73,7 +73,7 @@ pub(crate) static TOP: Section = Section {
         optional("on_event", "a list with the absolute path of an executable, followed by its arguments"),
         optional("services", "a list of services, each with `name` and `ports`"),
     ],
-    other_names: &[
+    synonyms: &[
         ("name", "cluster"),
         ("cluster_name", "cluster"),
         ("secret", "secret_file"),
@@ -106,7 +106,7 @@ pub(crate) static TIMING: Section = Section {
         optional("lease", "a duration from five heartbeats to 60s"),
         optional("drain_timeout", "a duration from 0s to 24h"),
     ],
-    other_names: &[
+    synonyms: &[
         ("interval", "heartbeat"),
         ("gossip_interval", "heartbeat"),
         ("ttl", "lease"),
@@ -123,7 +123,7 @@ pub(crate) static HOST: Section = Section {
         optional("weight", "an integer from 0 to 100"),
         optional("accept_apply", "`true` or `false`"),
     ],
-    other_names: &[
+    synonyms: &[
         ("host", "name"),
         ("hostname", "name"),
         ("address", "gossip"),
@@ -142,7 +142,7 @@ pub(crate) static HOST: Section = Section {
 pub(crate) static METRICS: Section = Section {
     place: "under `metrics`",
     keys: &[required("listen", "an address and a port such as `127.0.0.1:9946`")],
-    other_names: &[("address", "listen"), ("bind", "listen"), ("port", "listen")],
+    synonyms: &[("address", "listen"), ("bind", "listen"), ("port", "listen")],
 };
 
 pub(crate) static SYNC: Section = Section {
@@ -154,7 +154,7 @@ pub(crate) static SYNC: Section = Section {
         ),
         required("id", "an integer from 1 to 255 that is unique to this cluster"),
     ],
-    other_names: &[
+    synonyms: &[
         ("mcast_interface", "interface"),
         ("mcast-interface", "interface"),
         ("dev", "interface"),
@@ -170,7 +170,7 @@ const TIMEOUT: &str = "a duration in whole seconds from 1s to 480h";
 pub(crate) static IPVS_TIMEOUTS: Section = Section {
     place: "under `ipvs_timeouts`",
     keys: &[optional("tcp", TIMEOUT), optional("tcpfin", TIMEOUT), optional("udp", TIMEOUT)],
-    other_names: &[("tcp_fin", "tcpfin"), ("fin", "tcpfin"), ("finwait", "tcpfin")],
+    synonyms: &[("tcp_fin", "tcpfin"), ("fin", "tcpfin"), ("finwait", "tcpfin")],
 };
 
 pub(crate) static SERVICE: Section = Section {
@@ -199,7 +199,7 @@ pub(crate) static SERVICE: Section = Section {
         optional("check", "a mapping with at least `type`"),
         optional("backends", "a mapping with at least `method` and `servers`"),
     ],
-    other_names: &[
+    synonyms: &[
         ("protocol", "protocols"),
         ("conntrack", "track"),
         ("tracked", "track"),
@@ -226,7 +226,7 @@ pub(crate) static SERVICE_HOST: Section = Section {
         required("name", "the name of a host in the top-level `hosts`"),
         optional("weight", "an integer from 0 to 100"),
     ],
-    other_names: &[("host", "name"), ("hostname", "name"), ("priority", "weight")],
+    synonyms: &[("host", "name"), ("hostname", "name"), ("priority", "weight")],
 };
 
 pub(crate) static CHECK: Section = Section {
@@ -264,7 +264,7 @@ pub(crate) static CHECK: Section = Section {
         optional("rise", "an integer from 1 to 100"),
         optional("feedback", "`true` or `false`"),
     ],
-    other_names: &[
+    synonyms: &[
         ("kind", "type"),
         ("url", "path"),
         ("uri", "path"),
@@ -324,7 +324,7 @@ pub(crate) static BACKENDS: Section = Section {
         required("servers", "a list of 1 to 256 servers, each with `address`"),
         optional("check", "a mapping with at least `type`"),
     ],
-    other_names: &[
+    synonyms: &[
         ("forward", "method"),
         ("forwarding", "method"),
         ("mode", "method"),
@@ -349,7 +349,7 @@ pub(crate) static BACKENDS: Section = Section {
 pub(crate) static TUNNEL: Section = Section {
     place: "under `tunnel`",
     keys: &[required("type", "`ipip`, `gue` or `gre`"), optional("port", "a port from 1 to 65535")],
-    other_names: &[("tun-type", "type"), ("tun_type", "type"), ("tun-port", "port"), ("tun_port", "port")],
+    synonyms: &[("tun-type", "type"), ("tun_type", "type"), ("tun-port", "port"), ("tun_port", "port")],
 };
 
 pub(crate) static GATEWAY: Section = Section {
@@ -358,7 +358,7 @@ pub(crate) static GATEWAY: Section = Section {
         required("address", "an IP address that is neither a VIP nor assigned to a host"),
         required("interface", "the name of the interface on the real servers' network, such as `eth1`"),
     ],
-    other_names: &[("ip", "address"), ("dev", "interface"), ("device", "interface"), ("iface", "interface")],
+    synonyms: &[("ip", "address"), ("dev", "interface"), ("device", "interface"), ("iface", "interface")],
 };
 
 pub(crate) static QUORUM: Section = Section {
@@ -367,7 +367,7 @@ pub(crate) static QUORUM: Section = Section {
         required("weight", "an integer from 1 to 16776960"),
         optional("hysteresis", "an integer below `weight`"),
     ],
-    other_names: &[("weights", "weight"), ("sum", "weight")],
+    synonyms: &[("weights", "weight"), ("sum", "weight")],
 };
 
 pub(crate) static SORRY: Section = Section {
@@ -376,7 +376,7 @@ pub(crate) static SORRY: Section = Section {
         required("address", "an IP address, or `local` for the director itself"),
         optional("port", "a port from 1 to 65535"),
     ],
-    other_names: &[("addr", "address"), ("ip", "address"), ("server", "address")],
+    synonyms: &[("addr", "address"), ("ip", "address"), ("server", "address")],
 };
 
 pub(crate) static SERVER: Section = Section {
@@ -389,7 +389,7 @@ pub(crate) static SERVER: Section = Section {
         optional("l_threshold", "an integer from 0 to `u_threshold`"),
         optional("check", "a mapping with at least `type`"),
     ],
-    other_names: &[
+    synonyms: &[
         ("addr", "address"),
         ("ip", "address"),
         ("rip", "address"),
@@ -409,14 +409,14 @@ mod tests {
     };
 
     fn names<W: Keyword>(section: &Section, key: &str) {
-        says(section, key, &words::<W>());
+        assert_lists_keywords(section, key, &words::<W>());
     }
 
     fn words<W: Keyword>() -> Vec<&'static str> {
         W::ALL.iter().map(|word| word.as_str()).collect()
     }
 
-    fn says(section: &Section, key: &str, words: &[&str]) {
+    fn assert_lists_keywords(section: &Section, key: &str, words: &[&str]) {
         let key = section.keys.iter().find(|found| found.name == key).unwrap();
         let told: Vec<&str> = key.expected.split('`').skip(1).step_by(2).collect();
         assert_eq!(told, words, "what `{}` says that it expects", key.name);
@@ -428,7 +428,7 @@ mod tests {
         names::<Affinity>(&TOP, "affinity");
         names::<Partition>(&TOP, "partition");
         names::<Mode>(&SERVICE, "mode");
-        says(&SERVICE, "protocols", &[words::<Protocol>(), words::<Portless>()].concat());
+        assert_lists_keywords(&SERVICE, "protocols", &[words::<Protocol>(), words::<Portless>()].concat());
         names::<Method>(&BACKENDS, "method");
         names::<Engine>(&BACKENDS, "engine");
         names::<TunnelType>(&TUNNEL, "type");
@@ -445,7 +445,7 @@ mod tests {
     #[test]
     fn synonyms_map_to_keys_and_do_not_shadow_them() {
         for section in ALL {
-            for (other, right) in section.other_names {
+            for (other, right) in section.synonyms {
                 assert!(section.names().any(|name| name == *right), "{other} -> {right} {}", section.place);
                 assert!(section.names().all(|name| name != *other), "{other} {}", section.place);
             }

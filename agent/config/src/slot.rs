@@ -6,10 +6,10 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::address;
-use crate::duration::{self, NotADuration};
+use crate::duration::{self, ParseDurationError};
 use crate::keywords::Keyword;
 use crate::nearest::nearest;
-use crate::problem::{Draft, Pos, Sink, shown};
+use crate::problem::{Draft, Pos, Sink, quote_value};
 use crate::tree::{Node, Value};
 
 /// A YAML value, with the context needed to report an error about it.
@@ -26,20 +26,20 @@ pub(crate) struct Slot<'n> {
 
 /// A value with its position, for rules that relate several values.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct At<T> {
+pub(crate) struct Located<T> {
     pub(crate) value: T,
     pub(crate) at: Pos,
 }
 
 impl<'n> Slot<'n> {
     /// Creates a slot for the value of `key`.
-    pub(crate) fn of_key(key: &str, expected: &'static str, key_at: Pos, node: &'n Node) -> Self {
+    pub(crate) fn for_key(key: &str, expected: &'static str, key_at: Pos, node: &'n Node) -> Self {
         let at = if matches!(node.value, Value::Null) { key_at } else { node.at };
         Self { label: format!("`{key}`"), expected, at, node }
     }
 
     /// Reports an invalid value. The message is the label followed by `what`.
-    pub(crate) fn wrong<'s>(&self, sink: &'s mut Sink, what: impl Display) -> &'s mut Draft {
+    pub(crate) fn report_invalid<'s>(&self, sink: &'s mut Sink, what: impl Display) -> &'s mut Draft {
         sink.report(self.at, format!("{} {what}", self.label)).expected(self.expected)
     }
 
@@ -49,13 +49,13 @@ impl<'n> Slot<'n> {
     }
 
     /// Reports an invalid scalar, quoting its text.
-    pub(crate) fn wrong_text<'s>(&self, sink: &'s mut Sink, text: &str) -> &'s mut Draft {
-        self.wrong(sink, format_args!("is {}", shown(text)))
+    pub(crate) fn report_invalid_text<'s>(&self, sink: &'s mut Sink, text: &str) -> &'s mut Draft {
+        self.report_invalid(sink, format_args!("is {}", quote_value(text)))
     }
 
     /// Attaches this slot's position to a value.
-    pub(crate) fn with_place<T>(&self, value: T) -> At<T> {
-        At { value, at: self.at }
+    pub(crate) fn with_position<T>(&self, value: T) -> Located<T> {
+        Located { value, at: self.at }
     }
 
     /// Reads the text of a scalar, whether quoted or not.
@@ -66,10 +66,10 @@ impl<'n> Slot<'n> {
     fn scalar(&self, sink: &mut Sink) -> Option<(&'n str, bool)> {
         match &self.node.value {
             Value::Scalar { text, quoted } => return Some((text, *quoted)),
-            Value::Null => self.wrong(sink, "has no value"),
-            Value::List(_) => self.wrong(sink, "is a list"),
+            Value::Null => self.report_invalid(sink, "has no value"),
+            Value::List(_) => self.report_invalid(sink, "is a list"),
             Value::Mapping(entries) => {
-                let draft = self.wrong(sink, "is a mapping");
+                let draft = self.report_invalid(sink, "is a mapping");
                 if let Some(address) = address_with_final_colon(entries) {
                     draft.hint(format!("put quotes around it: `\"{address}\"`"));
                 }
@@ -86,7 +86,7 @@ impl<'n> Slot<'n> {
             && text.bytes().all(|b| b.is_ascii_digit())
             && (text == "0" || !text.starts_with('0'));
         if quoted {
-            let draft = self.wrong(sink, format_args!("is the string {}", shown(text)));
+            let draft = self.report_invalid(sink, format_args!("is the string {}", quote_value(text)));
             if decimal {
                 draft.hint("remove the quotes");
             }
@@ -94,7 +94,7 @@ impl<'n> Slot<'n> {
         }
         let number = decimal.then(|| text.parse().ok()).flatten().filter(|n| range.contains(n));
         if number.is_none() {
-            self.wrong_text(sink, text);
+            self.report_invalid_text(sink, text);
         }
         number
     }
@@ -115,10 +115,11 @@ impl<'n> Slot<'n> {
         match (text, quoted) {
             ("true" | "false", false) => return right,
             ("true" | "false", true) => {
-                self.wrong(sink, format_args!("is the string {}", shown(text))).hint("remove the quotes");
+                self.report_invalid(sink, format_args!("is the string {}", quote_value(text)))
+                    .hint("remove the quotes");
             }
             _ => {
-                let draft = self.wrong_text(sink, text);
+                let draft = self.report_invalid_text(sink, text);
                 if let Some(right) = right {
                     draft.did_you_mean(right);
                 }
@@ -137,7 +138,7 @@ impl<'n> Slot<'n> {
         let text = self.text(sink)?;
         let found = W::ALL.iter().find(|word| word.as_str() == text).copied();
         if found.is_none() {
-            let draft = self.wrong_text(sink, text);
+            let draft = self.report_invalid_text(sink, text);
             if let Some(right) = nearest(text, W::ALL.iter().map(|word| word.as_str())) {
                 draft.did_you_mean(right);
             }
@@ -149,7 +150,7 @@ impl<'n> Slot<'n> {
     pub(crate) fn seconds(&self, range: RangeInclusive<Duration>, sink: &mut Sink) -> Option<Duration> {
         let duration = self.duration(range, sink)?;
         if duration.subsec_nanos() != 0 {
-            self.wrong(sink, format_args!("is {}", duration::print(duration)));
+            self.report_invalid(sink, format_args!("is {}", duration::print(duration)));
             return None;
         }
         Some(duration)
@@ -160,24 +161,30 @@ impl<'n> Slot<'n> {
         let text = self.text(sink)?;
         match duration::parse(text) {
             Ok(duration) if range.contains(&duration) => return Some(duration),
-            Ok(_) | Err(NotADuration::NoNumber) => {
-                self.wrong_text(sink, text);
+            Ok(_) | Err(ParseDurationError::NoNumber) => {
+                self.report_invalid_text(sink, text);
             }
-            Err(NotADuration::NoUnit) => {
+            Err(ParseDurationError::NoUnit) => {
                 let fits = duration::with_units(text, |duration| range.contains(&duration));
-                let draft = self.wrong(sink, format_args!("is {} without a unit", shown(text)));
+                let draft =
+                    self.report_invalid(sink, format_args!("is {} without a unit", quote_value(text)));
                 if fits.is_empty() {
                     draft.hint("add `ms`, `s`, `m` or `h`");
                 } else {
                     draft.hint(format!("did you mean `{}`?", fits.join("` or `")));
                 }
             }
-            Err(NotADuration::TooFine) => {
-                self.wrong(sink, format_args!("is {}, not a whole number of milliseconds", shown(text)));
+            Err(ParseDurationError::TooFine) => {
+                self.report_invalid(
+                    sink,
+                    format_args!("is {}, not a whole number of milliseconds", quote_value(text)),
+                );
             }
-            Err(NotADuration::Unit { right }) => {
-                let draft = self
-                    .wrong(sink, format_args!("is {}, whose unit is not `ms`, `s`, `m` or `h`", shown(text)));
+            Err(ParseDurationError::Unit { right }) => {
+                let draft = self.report_invalid(
+                    sink,
+                    format_args!("is {}, whose unit is not `ms`, `s`, `m` or `h`", quote_value(text)),
+                );
                 if let Some(right) = right {
                     draft.did_you_mean(right);
                 }
@@ -190,9 +197,9 @@ impl<'n> Slot<'n> {
     pub(crate) fn address(&self, sink: &mut Sink) -> Option<IpAddr> {
         let text = self.text(sink)?;
         let Ok(address) = text.parse::<IpAddr>() else {
-            let draft = self.wrong_text(sink, text);
+            let draft = self.report_invalid_text(sink, text);
             if let Some(right) = bare_address(text) {
-                match address::fault(right) {
+                match address::unreachable_reason(right) {
                     None => draft.did_you_mean(right),
                     Some(fault) => {
                         draft.hint(format!("`{right}` cannot be used either, because it is {fault}"))
@@ -217,11 +224,11 @@ impl<'n> Slot<'n> {
         let items = match &self.node.value {
             Value::List(items) => items,
             Value::Null => {
-                self.wrong(sink, "has no value");
+                self.report_invalid(sink, "has no value");
                 return None;
             }
             Value::Scalar { text, .. } => {
-                let draft = self.wrong_text(sink, text);
+                let draft = self.report_invalid_text(sink, text);
                 let one_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | ':' | '/');
                 if text.len() < 64 && text.chars().all(one_word) {
                     let quotes = if text.contains(':') { "\"" } else { "" };
@@ -230,16 +237,16 @@ impl<'n> Slot<'n> {
                 return None;
             }
             Value::Mapping(_) => {
-                self.wrong(sink, "is a mapping").hint("start each list entry with `- `");
+                self.report_invalid(sink, "is a mapping").hint("start each list entry with `- `");
                 return None;
             }
         };
         if items.is_empty() {
-            self.wrong(sink, "is an empty list");
+            self.report_invalid(sink, "is an empty list");
             return None;
         }
         if items.len() > most {
-            self.wrong(sink, format_args!("has {} entries, but the limit is {most}", items.len()));
+            self.report_invalid(sink, format_args!("has {} entries, but the limit is {most}", items.len()));
         }
         let slot = |node: &'n Node| Slot {
             label: format!("an entry of {}", self.label),

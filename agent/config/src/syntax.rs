@@ -9,7 +9,7 @@ use crate::problem::{Pos, Sink};
 pub(crate) fn report(error: &ScanError, unclosed: Option<Pos>, text: &str, sink: &mut Sink) {
     let mark = error.marker();
     let at = Pos { line: mark.line().max(1), column: mark.col() + 1, width: 1 };
-    let (what, expected) = told(error.kind());
+    let (what, expected) = describe(error.kind());
     let draft = sink.report(at, what);
     if let Some(expected) = expected {
         draft.expected(expected);
@@ -56,7 +56,7 @@ fn hint(kind: &ErrorKind, at: Pos, unclosed: Option<Pos>, text: &str) -> Option<
     None
 }
 
-fn told(kind: &ErrorKind) -> (String, Option<&'static str>) {
+fn describe(kind: &ErrorKind) -> (String, Option<&'static str>) {
     use ErrorKind as E;
     let (what, expected) = match kind {
         E::TabNotAllowed
@@ -120,7 +120,7 @@ fn told(kind: &ErrorKind) -> (String, Option<&'static str>) {
             return (
                 format!(
                     "an unquoted value cannot start with {}",
-                    crate::problem::shown(&character.to_string())
+                    crate::problem::quote_value(&character.to_string())
                 ),
                 Some("quotes around the value"),
             );

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use serde_yaml::granit_parser::{Event, Options, Parser, ScalarStyle, Span, StructureStyle};
 
 use crate::limits::{MAX_DEPTH, MAX_NODES, MAX_TEXT_BYTES};
-use crate::problem::{Pos, Sink, shown};
+use crate::problem::{Pos, Sink, quote_value};
 use crate::syntax;
 
 /// A YAML value with its position in the file.
@@ -112,7 +112,7 @@ impl Builder {
         | Event::MappingStart(_, _, Some(tag)) = &event
         {
             let place = span.tag_span().map_or(at, position);
-            sink.report(place, format!("the YAML tag {} is not supported", shown(&tag.original())))
+            sink.report(place, format!("the YAML tag {} is not supported", quote_value(&tag.original())))
                 .expected("plain values")
                 .hint("remove the tag");
         }

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use common::{TWO_HOSTS, accept};
 use onemac_config::{
-    Affinity, AllFailed, Backends, Check, CheckKind, Definition, Engine, Flag, Gateway, Host, Link, Method,
-    Metrics, Netmask, Partition, PortRange, Protocol, Quorum, Rcode, RecordType, Scheduler, Server,
-    ServerAddress, Service, ServiceHost, Sorry, Timing, TlsOptions, Track, Tunnel, Xdp, parse,
+    Affinity, AllFailed, Backends, Check, CheckKind, ClusterConfig, Engine, Flag, Gateway, Host, Link,
+    Method, Metrics, Netmask, Partition, PortRange, Protocol, Quorum, Rcode, RecordType, Scheduler, Server,
+    ServerAddress, Service, ServiceHost, SorryServer, Timing, TlsOptions, Track, Tunnel, Xdp, parse,
 };
 
 const SMALL: &str = "\
@@ -79,7 +79,7 @@ fn single_mode_accepts_host_weights() {
 fn parses_spec_example() {
     let dns = Service {
         name: "dns".into(),
-        ports: vec![PortRange::one(53)],
+        ports: vec![PortRange::single(53)],
         protocols: vec![Protocol::Tcp, Protocol::Udp],
         hosts: vec![
             ServiceHost { name: "ns1".into(), weight: None },
@@ -91,7 +91,7 @@ fn parses_spec_example() {
     };
     let web = Service {
         name: "web".into(),
-        ports: vec![PortRange::one(80), PortRange::one(443)],
+        ports: vec![PortRange::single(80), PortRange::single(443)],
         protocols: vec![Protocol::Tcp],
         check: Some(check(http_check("/healthz"), Some(80))),
         ..Service::default()
@@ -99,19 +99,19 @@ fn parses_spec_example() {
     let command = ["/usr/bin/wg", "show", "wg0"].map(String::from).into();
     let vpn = Service {
         name: "vpn".into(),
-        ports: vec![PortRange::one(51820)],
+        ports: vec![PortRange::single(51820)],
         protocols: vec![Protocol::Udp],
         check: Some(check(CheckKind::Exec { command, user: Some("nobody".into()) }, None)),
         ..Service::default()
     };
     let mail = Service {
         name: "mail".into(),
-        ports: vec![PortRange::one(25)],
+        ports: vec![PortRange::single(25)],
         protocols: vec![Protocol::Tcp],
         backends: Some(contract_backends()),
         ..Service::default()
     };
-    let expected = Definition {
+    let expected = ClusterConfig {
         cluster: "ns-ams".into(),
         secret_file: "secret.key".into(),
         vips: vec![ip("192.0.2.53"), ip("2001:db8::53")],
@@ -159,7 +159,7 @@ fn contract_backends() -> Backends {
         snat: false,
         test_client: None,
         quorum: Quorum::Servers(1),
-        sorry: Some(Sorry { address: ServerAddress::Ip(ip("192.0.2.99")), port: None }),
+        sorry: Some(SorryServer { address: ServerAddress::Ip(ip("192.0.2.99")), port: None }),
         slow_start: Some(Duration::from_secs(30)),
         inhibit_on_failure: true,
         servers: vec![
@@ -174,7 +174,7 @@ fn contract_backends() -> Backends {
 /// The example parses, but these keys prevent an agent from running with it.
 #[test]
 fn spec_example_reports_ineffective_keys() {
-    let not_yet = accept(include_str!("contract.yaml")).not_yet();
+    let not_yet = accept(include_str!("contract.yaml")).ineffective_keys();
     let keys: Vec<&str> = not_yet.iter().map(|not_yet| not_yet.key.as_str()).collect();
     for key in
         ["services[0].hosts[1]", "services[3].backends.gateway", "services[3].backends.servers[1].port"]
@@ -221,9 +221,9 @@ fn shipped_examples_are_valid() {
     let files = [examples("."), examples("lvs")].concat();
     assert!(files.len() >= 10, "{files:?}");
     for file in files {
-        let definition = accept(&fs::read_to_string(&file).unwrap());
-        assert_eq!(definition.not_yet(), [], "{}", file.display());
-        assert_eq!(accept(&definition.to_yaml()), definition, "{}", file.display());
+        let config = accept(&fs::read_to_string(&file).unwrap());
+        assert_eq!(config.ineffective_keys(), [], "{}", file.display());
+        assert_eq!(accept(&config.to_yaml()), config, "{}", file.display());
     }
 }
 
@@ -248,9 +248,9 @@ fn future_examples_parse_and_are_marked_unsupported() {
     for file in files {
         let text = fs::read_to_string(&file).unwrap();
         assert!(text.starts_with("# Not yet"), "{}", file.display());
-        let definition = accept(&text);
-        assert!(!definition.not_yet().is_empty(), "{} runs: move it up", file.display());
-        assert_eq!(accept(&definition.to_yaml()), definition, "{}", file.display());
+        let config = accept(&text);
+        assert!(!config.ineffective_keys().is_empty(), "{} runs: move it up", file.display());
+        assert_eq!(accept(&config.to_yaml()), config, "{}", file.display());
     }
 }
 
@@ -271,7 +271,7 @@ services:
       sorry: { address: local, port: 4 }
       servers: [{ address: 192.0.2.21 }, { address: 192.0.2.22, port: 4 }]
 ";
-    let not_yet = accept(text).not_yet();
+    let not_yet = accept(text).ineffective_keys();
     let keys: Vec<&str> = not_yet.iter().map(|not_yet| not_yet.key.as_str()).collect();
     assert_eq!(
         keys,
@@ -291,7 +291,7 @@ fn auto_engine_uses_nftables_unless_ipvs_is_required() {
         let service = format!(
             "services: [{{ name: web, ports: [80], backends: {{ {backends}, servers: [{{ address: 192.0.2.21 }}] }} }}]\n"
         );
-        accept(&format!("{SMALL}{service}")).services[0].backends.as_ref().unwrap().forwarded_by()
+        accept(&format!("{SMALL}{service}")).services[0].backends.as_ref().unwrap().effective_engine()
     };
     for backends in ["method: direct", "method: nat, scheduler: wrr", "method: nat, persistence: 300s"] {
         assert_eq!(chosen(backends), Engine::Nft, "{backends}");
@@ -345,11 +345,11 @@ fn accepts_quoted_and_unquoted_addresses() {
 #[test]
 fn names_are_not_coerced_to_booleans_or_numbers() {
     let text = SMALL.replace("ns-ams", "no").replace("ns1", "007").replace("eth0", "off");
-    let definition = accept(&text);
-    assert_eq!(definition.cluster, "no");
-    assert_eq!(definition.hosts[0].name, "007");
-    assert_eq!(definition.hosts[0].interface, "off");
-    assert_eq!(accept(&definition.to_yaml()), definition);
+    let config = accept(&text);
+    assert_eq!(config.cluster, "no");
+    assert_eq!(config.hosts[0].name, "007");
+    assert_eq!(config.hosts[0].interface, "off");
+    assert_eq!(accept(&config.to_yaml()), config);
 }
 
 #[test]
@@ -379,11 +379,11 @@ services:
   - { name: t, ports: [1, 150], protocols: [udp] }
   - { name: default, check: { type: tcp, port: 22, interval: 200ms } }
 ";
-    let definition = accept(text);
-    assert_eq!(definition.mac.to_string(), "02:bf:00:00:00:53", "from the IPv6 VIP");
-    assert_eq!(definition.services[2].check.as_ref().unwrap().timeout, ms(200), "never above the interval");
-    assert_eq!(definition.host("A").unwrap().name, "a");
-    assert_eq!(definition.host("c"), None);
+    let config = accept(text);
+    assert_eq!(config.mac.to_string(), "02:bf:00:00:00:53", "from the IPv6 VIP");
+    assert_eq!(config.services[2].check.as_ref().unwrap().timeout, ms(200), "never above the interval");
+    assert_eq!(config.host("A").unwrap().name, "a");
+    assert_eq!(config.host("c"), None);
 }
 
 #[test]
@@ -417,8 +417,8 @@ fn limits_are_inclusive() {
 fn track_is_printed_only_when_not_default() {
     let printed = |line: &str| {
         let text = format!("{SMALL}services:\n  - name: dns\n    ports: [53]\n{line}");
-        let definition = parse("track.yaml", &text).unwrap();
-        (definition.services[0].track, definition.to_yaml())
+        let config = parse("track.yaml", &text).unwrap();
+        (config.services[0].track, config.to_yaml())
     };
     let without = printed("");
     assert!(!without.1.contains("track"), "{}", without.1);
@@ -433,9 +433,9 @@ fn track_is_printed_only_when_not_default() {
 /// Parses the given services as part of a config with three hosts and two VIPs.
 fn services(services: &str) -> Vec<Service> {
     let text = with_services(services);
-    let definition = accept(&text);
-    assert_eq!(accept(&definition.to_yaml()), definition, "{}", definition.to_yaml());
-    definition.services
+    let config = accept(&text);
+    assert_eq!(accept(&config.to_yaml()), config, "{}", config.to_yaml());
+    config.services
 }
 
 fn with_services(services: &str) -> String {
@@ -583,9 +583,9 @@ fn parses_ipv4_and_ipv6_persistence_masks() {
             "{}services:\n- name: s\n  ports: [1]\n  backends: {{ method: nat, persistence: 1s, netmask: {mask}, servers: [{{ address: local }}] }}\n",
             SMALL.replace("[192.0.2.53]", "[192.0.2.53, 2001:db8::53]")
         );
-        let definition = parse("f", &text).ok()?;
-        assert_eq!(accept(&definition.to_yaml()), definition);
-        definition.services[0].backends.as_ref()?.netmask
+        let config = parse("f", &text).ok()?;
+        assert_eq!(accept(&config.to_yaml()), config);
+        config.services[0].backends.as_ref()?.netmask
     };
     assert_eq!(masked("255.255.255.255"), Some(Netmask::V4(32)));
     assert_eq!(masked("128.0.0.0"), Some(Netmask::V4(1)));
@@ -602,11 +602,11 @@ fn follower_inherits_settings_without_printing_them() {
          \x20 - {{ name: web, ports: [80] }}\n  - {{ name: ftp, ports: [21], follows: web }}\n",
         TWO_HOSTS
     );
-    let definition = accept(&text);
-    let [rest, vpn, web, ftp] = &definition.services[..] else { panic!("{definition:?}") };
+    let config = accept(&text);
+    let [rest, vpn, web, ftp] = &config.services[..] else { panic!("{config:?}") };
     assert_eq!((rest.mode, &rest.hosts), (vpn.mode, &vpn.hosts));
     assert_eq!((ftp.mode, ftp.affinity), (web.mode, web.affinity));
-    let printed = definition.to_yaml();
+    let printed = config.to_yaml();
     assert!(printed.contains("  - name: default\n    follows: vpn\n  - name: vpn"), "{printed}");
-    assert_eq!(accept(&printed), definition);
+    assert_eq!(accept(&printed), config);
 }

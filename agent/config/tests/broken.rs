@@ -29,7 +29,7 @@ fn messages(stem: &str) -> String {
     let name = format!("{stem}.yaml");
     let text = fs::read_to_string(folder().join(&name)).unwrap();
     match onemac_config::parse(&name, &text) {
-        Ok(definition) => panic!("{name} was accepted:\n{}", definition.to_yaml()),
+        Ok(config) => panic!("{name} was accepted:\n{}", config.to_yaml()),
         Err(problems) => format!("{problems}\n"),
     }
 }

@@ -73,8 +73,8 @@ fn documented_examples_are_valid() {
                 "check" => with(&format!("services:\n  - name: web\n    ports: [80]\n{block}")),
                 _ => with(&block),
             };
-            let definition = parse(page, &text).unwrap_or_else(|problems| panic!("{problems}"));
-            assert_eq!(definition.not_yet(), []);
+            let config = parse(page, &text).unwrap_or_else(|problems| panic!("{problems}"));
+            assert_eq!(config.ineffective_keys(), []);
             found += 1;
         }
     }

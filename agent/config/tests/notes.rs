@@ -8,8 +8,8 @@ use common::{TWO_HOSTS, accept};
 #[test]
 fn warns_about_missing_companion_ports() {
     let told = |services: &str| {
-        let definition = accept(&format!("{TWO_HOSTS}services: [{services}]\n"));
-        let told = definition.companions().into_iter().map(|it| format!("{}: {}", it.service, it.advice));
+        let config = accept(&format!("{TWO_HOSTS}services: [{services}]\n"));
+        let told = config.companions().into_iter().map(|it| format!("{}: {}", it.service, it.advice));
         told.collect::<Vec<_>>()
     };
     assert_eq!(told("{ name: ftp, ports: [20, 21] }"), ["ftp: add `follows: default` to ftp"]);
@@ -38,8 +38,8 @@ fn warns_about_missing_companion_ports() {
 #[test]
 fn unchecked_services_share_one_warning() {
     let told = |services: &str| {
-        let definition = accept(&format!("{TWO_HOSTS}services: [{services}]\n"));
-        definition.notes().into_iter().map(|note| note.what).collect::<Vec<_>>()
+        let config = accept(&format!("{TWO_HOSTS}services: [{services}]\n"));
+        config.notes().into_iter().map(|note| note.what).collect::<Vec<_>>()
     };
     let web = "{ name: web, ports: [80], check: { type: tcp } }";
     assert_eq!(told(web), [""; 0]);

@@ -10,10 +10,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use onemac_config::{
-    Affinity, AllFailed, Backends, Bytes, Check, CheckKind, ConnectionSync, Definition, Engine, Flag,
-    Gateway, Host, IpvsTimeouts, Keyword, Link, MAX_TEXT_BYTES, MacAddr, Method, Metrics, Mode, Netmask,
-    Partition, PortRange, Portless, Protocol, Quorum, Rcode, RecordType, Scheduler, Server, ServerAddress,
-    Service, ServiceHost, Sorry, Timing, TlsOptions, Track, Tunnel, Xdp, parse,
+    Affinity, AllFailed, Backends, BytePattern, Check, CheckKind, ClusterConfig, ConnectionSync, Engine,
+    Flag, Gateway, Host, IpvsTimeouts, Keyword, Link, MAX_TEXT_BYTES, MacAddr, Method, Metrics, Mode,
+    Netmask, Partition, PortRange, Portless, Protocol, Quorum, Rcode, RecordType, Scheduler, Server,
+    ServerAddress, Service, ServiceHost, SorryServer, Timing, TlsOptions, Track, Tunnel, Xdp, parse,
 };
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
@@ -135,8 +135,8 @@ fn check_kind() -> BoxedStrategy<CheckKind> {
         http_check(),
         dns_check(),
         ("([0-9a-f]{2}){0,9}", option::of("([0-9a-fx]{2}){0,9}")).prop_map(|(send, reply)| CheckKind::Udp {
-            send: Bytes::parse(&send).unwrap(),
-            reply: reply.map(|reply| Bytes::parse(&reply).unwrap()),
+            send: BytePattern::parse(&send).unwrap(),
+            reply: reply.map(|reply| BytePattern::parse(&reply).unwrap()),
         }),
         name().prop_map(|host| CheckKind::Smtp { host }),
         (command(), option::of("[a-zA-Z0-9_][a-zA-Z0-9_.$-]{0,20}"))
@@ -207,7 +207,7 @@ fn backends(vips: Vec<IpAddr>) -> BoxedStrategy<Backends> {
         (address(), "[a-z]{1,8}[0-9]").prop_map(|(address, interface)| Gateway { address, interface }),
     );
     let sorry = option::of((server_address(), option::of(1..=u16::MAX)))
-        .prop_map(|sorry| sorry.map(|(address, port)| Sorry { address, port }));
+        .prop_map(|sorry| sorry.map(|(address, port)| SorryServer { address, port }));
     let rest = (
         option::of(1..=u32::MAX),
         any::<(bool, u16)>(),
@@ -423,7 +423,7 @@ fn prefix(vip: IpAddr, choice: u32) -> Option<(IpAddr, u8)> {
     (choice > 256).then_some((vip, if vip.is_ipv4() { 31 } else { 64 }))
 }
 
-fn definition() -> impl Strategy<Value = Definition> {
+fn config() -> impl Strategy<Value = ClusterConfig> {
     let vips =
         btree_set(address(), 1..6).prop_map(|vips: BTreeSet<IpAddr>| vips.into_iter().collect::<Vec<_>>());
     (vips, keyword::<Link>())
@@ -441,7 +441,7 @@ fn definition() -> impl Strategy<Value = Definition> {
                 .prop_map(move |(names, slices, words, timing, hosts, choices, extras)| {
                     let mut services = services.clone();
                     choose_hosts(&mut services, &hosts, &choices);
-                    Definition {
+                    ClusterConfig {
                         cluster: names.0,
                         secret_file: names.1.into(),
                         vips: vips.clone(),
@@ -463,8 +463,8 @@ fn definition() -> impl Strategy<Value = Definition> {
                     }
                 })
         })
-        .prop_filter("a VIP that is a host's address", |definition| {
-            !definition.hosts.iter().any(|host| definition.vips.contains(&host.gossip.ip()))
+        .prop_filter("a VIP that is a host's address", |config| {
+            !config.hosts.iter().any(|host| config.vips.contains(&host.gossip.ip()))
         })
 }
 
@@ -473,29 +473,29 @@ const CONTRACT: &str = include_str!("contract.yaml");
 
 proptest! {
     #[test]
-    fn printed_config_round_trips(mut definition in definition()) {
+    fn printed_config_round_trips(mut config in config()) {
         // Settings that are valid on their own may conflict with each other.
-        while let Some((key, _)) = definition.contradictions().into_iter().next() {
+        while let Some((key, _)) = config.contradictions().into_iter().next() {
             let service = key.strip_prefix("services[").and_then(|key| key.split_once(']'));
             match (&*key, service) {
-                (_, Some((place, _))) => drop(definition.services.remove(place.parse().unwrap())),
-                ("sync", _) => definition.sync = None,
-                ("ipvs_timeouts", _) => definition.ipvs_timeouts = None,
-                ("router", _) => definition.router = false,
+                (_, Some((place, _))) => drop(config.services.remove(place.parse().unwrap())),
+                ("sync", _) => config.sync = None,
+                ("ipvs_timeouts", _) => config.ipvs_timeouts = None,
+                ("router", _) => config.router = false,
                 _ => panic!("nothing takes the contradiction at `{key}` away"),
             }
         }
-        let text = definition.to_yaml();
+        let text = config.to_yaml();
         prop_assert!(validator::accepts(&validator::to_json(&text)), "the JSON Schema rejects:\n{}", text);
         match parse("printed", &text) {
-            Ok(read) => prop_assert_eq!(read, definition),
+            Ok(read) => prop_assert_eq!(read, config),
             Err(problems) => prop_assert!(false, "{}\n{}", problems, text),
         }
     }
 
     #[test]
     fn arbitrary_text_does_not_panic(text in "\\PC{0,300}|[ -~\n\t]{0,300}") {
-        well_told(&text);
+        assert_problems_are_well_formed(&text);
     }
 
     #[test]
@@ -506,7 +506,7 @@ proptest! {
             "<<", "---\n", "...\n", "\t", "\u{feff}", "\r\n", "%YAML 1.2\n", "1024", "100ms",
         ]), 0..60)
     ) {
-        well_told(&tokens.concat());
+        assert_problems_are_well_formed(&tokens.concat());
     }
 
     #[test]
@@ -519,7 +519,7 @@ proptest! {
             let end = (at + length).min(text.len());
             text.splice(at..end, patch.chars());
         }
-        well_told(&text.into_iter().collect::<String>());
+        assert_problems_are_well_formed(&text.into_iter().collect::<String>());
     }
 }
 
@@ -534,7 +534,7 @@ fn rejects_duplicated_lines() {
 }
 
 /// Parses the text and asserts that every problem points into the file and is safe to print on a terminal.
-fn well_told(text: &str) {
+fn assert_problems_are_well_formed(text: &str) {
     let Err(problems) = parse("f", text) else { return };
     assert!(problems.len() > 0);
     let mut last = (0, 0);
@@ -545,7 +545,7 @@ fn well_told(text: &str) {
         assert!(problem.line <= text.matches(['\n', '\r']).count() + 1, "{problem}\n{text:?}");
     }
     for problem in &problems {
-        assert!(problem.sentence().chars().count() < 600, "{}", problem.sentence());
+        assert!(problem.message().chars().count() < 600, "{}", problem.message());
     }
     let told = problems.to_string();
     assert!(!told.chars().any(|c| c.is_control() && c != '\n'), "{told:?}");

@@ -1,7 +1,7 @@
 //! Connection lists exchanged during failover.
 //!
 //! After a host fails, the new owner of a slice asks the other hosts which connections they still have in that slice
-//! ([`crate::node::Action::AskForConnections`]). This module stores the requests and lists received from other hosts.
+//! ([`crate::node::Action::RequestConnections`]). This module stores the requests and lists received from other hosts.
 //! The caller chooses the connection type: an address and port in production, or a number in a simulator.
 
 use alloc::collections::BTreeMap;
@@ -18,17 +18,17 @@ use crate::time::Time;
 #[derive(Clone, Debug)]
 pub struct ConnectionLists<C> {
     /// Pending requests, keyed by the requesting host.
-    asked: BTreeMap<String, (Stamp, Claims)>,
+    requests: BTreeMap<String, (Stamp, Claims)>,
     /// Connections handled by other hosts, keyed by host, service and slice.
     known: BTreeMap<(String, String, u32), Vec<C>>,
     /// Maximum number of connections in `known`.
-    room: usize,
+    capacity: usize,
 }
 
 /// Creates an empty store with no size limit.
 impl<C> Default for ConnectionLists<C> {
     fn default() -> Self {
-        ConnectionLists { asked: BTreeMap::new(), known: BTreeMap::new(), room: usize::MAX }
+        ConnectionLists { requests: BTreeMap::new(), known: BTreeMap::new(), capacity: usize::MAX }
     }
 }
 
@@ -45,11 +45,11 @@ pub struct List<C> {
     pub connections: BTreeMap<u32, Vec<C>>,
 }
 
-/// Result of [`ConnectionLists::listed`].
+/// Result of [`ConnectionLists::handle_list`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Kept {
+pub enum StoreOutcome {
     /// The list was stored. Pass the contained input to the node.
-    Kept(Input),
+    Stored(Input),
     /// The list responds to an earlier request and is stale, because its sender has released slices since then.
     Late,
     /// Storing the list would exceed the size limit.
@@ -58,13 +58,13 @@ pub enum Kept {
 
 impl<C: Clone> ConnectionLists<C> {
     /// Creates an empty store that holds at most `room` connections.
-    pub fn new(room: usize) -> Self {
-        ConnectionLists { asked: BTreeMap::new(), known: BTreeMap::new(), room }
+    pub fn new(capacity: usize) -> Self {
+        ConnectionLists { requests: BTreeMap::new(), known: BTreeMap::new(), capacity }
     }
 
     /// Returns whether any peer is waiting for a list from this host.
-    pub fn wanted(&self) -> bool {
-        !self.asked.is_empty()
+    pub fn has_pending_requests(&self) -> bool {
+        !self.requests.is_empty()
     }
 
     /// Records a peer's request for this host's connections in the given slices.
@@ -72,9 +72,9 @@ impl<C: Clone> ConnectionLists<C> {
     /// Returns whether a list can be produced, in which case the reply is built from the next conntrack scan. A peer
     /// that gets no reply repeats its request.
     pub fn request(&mut self, node: &Node, now: Time, from: String, round: Stamp, slices: Claims) -> bool {
-        let listable = !node.listable(&slices, now).is_empty();
+        let listable = !node.listable_slices(&slices, now).is_empty();
         if listable {
-            self.asked.insert(from, (round, slices));
+            self.requests.insert(from, (round, slices));
         }
         listable
     }
@@ -82,26 +82,26 @@ impl<C: Clone> ConnectionLists<C> {
     /// Takes all pending requests so that they can be answered from a scan that started at `scanned`.
     ///
     /// Returns each requesting host with the stamp of its request and the slices to list.
-    pub fn answer(&mut self, node: &Node, scanned: Time) -> Vec<(String, Stamp, Claims)> {
-        let asked = core::mem::take(&mut self.asked).into_iter();
-        asked.map(|(host, (round, wanted))| (host, round, node.listable(&wanted, scanned))).collect()
+    pub fn take_requests(&mut self, node: &Node, scanned: Time) -> Vec<(String, Stamp, Claims)> {
+        let asked = core::mem::take(&mut self.requests).into_iter();
+        asked.map(|(host, (round, wanted))| (host, round, node.listable_slices(&wanted, scanned))).collect()
     }
 
     /// Handles a connection list received from another host.
-    pub fn listed(&mut self, node: &Node, from: String, list: List<C>) -> Kept {
-        if node.is_late(list.round) {
-            return Kept::Late;
+    pub fn handle_list(&mut self, node: &Node, from: String, list: List<C>) -> StoreOutcome {
+        if node.is_stale_round(list.round) {
+            return StoreOutcome::Late;
         }
         self.known.retain(|(host, service, slice), _| node.needs_list(host, service, *slice));
         if !self.keep(&from, &list) {
-            return Kept::Full;
+            return StoreOutcome::Full;
         }
         let slices = [(list.service, list.slices)].into();
-        Kept::Kept(Input::Listed { host: from, round: list.round, slices })
+        StoreOutcome::Stored(Input::ConnectionsListed { host: from, round: list.round, slices })
     }
 
     /// Returns the connections handled by other hosts, to be installed in the kernel.
-    pub fn elsewhere(&self, slices: &SliceStates) -> impl Iterator<Item = &C> {
+    pub fn remote_connections(&self, slices: &SliceStates) -> impl Iterator<Item = &C> {
         let wanted = |host: &String, service: &String, slice| {
             let listed = slices.get(service).and_then(|held| held.listed.get(host));
             listed.is_some_and(|slices| slices.contains(slice))
@@ -118,7 +118,7 @@ impl<C: Clone> ConnectionLists<C> {
         let replaced: usize =
             list.slices.iter().filter_map(|slice| self.known.get(&key(slice)).map(Vec::len)).sum();
         let others = self.known.values().map(Vec::len).sum::<usize>() - replaced;
-        if others + list.connections.values().map(Vec::len).sum::<usize>() > self.room {
+        if others + list.connections.values().map(Vec::len).sum::<usize>() > self.capacity {
             return false;
         }
         for slice in list.slices.iter() {
@@ -143,8 +143,8 @@ mod tests {
     /// Returns the number of connections that a successor knows about from the lists sent by `host`.
     fn known(lists: &ConnectionLists<usize>, host: &str, slices: &[u32]) -> usize {
         let listed = [(host.into(), slices.iter().copied().collect())].into();
-        let heir = [("dns".into(), ServiceSlices { listed, ..ServiceSlices::default() })].into();
-        lists.elsewhere(&heir).count()
+        let successor = [("dns".into(), ServiceSlices { listed, ..ServiceSlices::default() })].into();
+        lists.remote_connections(&successor).count()
     }
 
     #[test]

@@ -18,7 +18,7 @@ impl View {
 
 impl Cluster {
     /// Returns the other services that run on the same hosts as `service`: its leader and the leader's followers.
-    pub fn companions<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a Service> {
+    pub fn linked_services<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a Service> {
         let leader = &service.leader(self).name;
         let others = self.services.iter().filter(|other| other.name != service.name);
         others.filter(move |other| other.leader(self).name == *leader)
@@ -55,7 +55,9 @@ impl Service {
         members: &BTreeMap<String, Member>,
     ) -> BTreeMap<String, Ineligible> {
         let leader = self.leader(cluster);
-        let unable = |host: &String| Some((host.clone(), self.unable(leader, cluster, members, host)?));
+        let unable = |host: &String| {
+            Some((host.clone(), self.unconditional_exclusion(leader, cluster, members, host)?))
+        };
         let mut ineligible: BTreeMap<String, Ineligible> = cluster.hosts.keys().filter_map(unable).collect();
         // The remaining hosts, most preferred first.
         let able = |host: &String| cluster.hosts.contains_key(host) && !ineligible.contains_key(host);
@@ -70,14 +72,16 @@ impl Service {
             ineligible.extend(out.map(|(host, _)| (host.clone(), why)));
         };
         exclude(Ineligible::NotServing, true, &|_, member| !member.eligible);
-        exclude(Ineligible::Blind, true, &|_, member| member.blind);
-        exclude(Ineligible::Ill, self.ill_serve, &|_, member| member.ill.contains(&self.name));
+        exclude(Ineligible::NoDelivery, true, &|_, member| member.no_delivery);
+        exclude(Ineligible::Unhealthy, self.serve_when_all_unhealthy, &|_, member| {
+            member.unhealthy.contains(&self.name)
+        });
         exclude(Ineligible::Drained, true, &|_, member| member.drained.contains(&self.name));
         exclude(Ineligible::NoWeight, true, &|host, _| leader.weight(cluster, members, host) == Some(0));
         // Linked services move off a host together, unless that would leave no host to serve them.
-        exclude(Ineligible::Companion, true, &|_, member| {
-            let out = |s: &Service| member.ill.contains(&s.name) || member.drained.contains(&s.name);
-            cluster.companions(self).any(out)
+        exclude(Ineligible::LinkedService, true, &|_, member| {
+            let out = |s: &Service| member.unhealthy.contains(&s.name) || member.drained.contains(&s.name);
+            cluster.linked_services(self).any(out)
         });
         if let Mode::Single { preempt } = leader.mode {
             let holds = |(_, member): &&(&String, &Member)| !preempt && member.holds.contains(&leader.name);
@@ -105,7 +109,7 @@ impl Service {
 
     /// Returns the reason why a host cannot serve this service regardless of the state of the other hosts, if there is
     /// one.
-    fn unable(
+    fn unconditional_exclusion(
         &self,
         leader: &Service,
         cluster: &Cluster,
@@ -116,7 +120,7 @@ impl Service {
             _ if leader.mode == Mode::Off => Some(Ineligible::Off),
             (None, _) => Some(Ineligible::NotListed),
             (_, None) => Some(Ineligible::Absent),
-            (_, Some(member)) if member.serves_last() => None,
+            (_, Some(member)) if member.is_last_resort() => None,
             (_, Some(member)) if !member.eligible => Some(Ineligible::NotServing),
             (_, Some(member)) if member.drained.contains(&self.name) => Some(Ineligible::Drained),
             (Some(0), _) => Some(Ineligible::NoWeight),

@@ -14,15 +14,15 @@ use serde::{Deserialize, Serialize};
 use crate::time::Time;
 
 /// Maximum hold-down time. This bounds how long an operator has to wait after repairing a flapping service.
-pub const MAX_PAUSE: Duration = Duration::from_secs(300);
+pub const MAX_HOLD_DOWN: Duration = Duration::from_secs(300);
 
 /// A failure within this time of a recovery counts as flapping, unless the current hold-down time implies a longer
 /// window. A cluster can sustain one move per minute indefinitely.
-const SOON: Duration = Duration::from_secs(60);
+const FLAP_WINDOW: Duration = Duration::from_secs(60);
 
 /// How long a check may be overdue before the missing result counts as a failure. A machine that starves its checks for
 /// this long is starving its services too.
-const LATE: Duration = Duration::from_secs(30);
+const CHECK_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Health check thresholds for a service, taken from the config.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,18 +42,20 @@ pub enum State {
     #[default]
     Unknown,
     /// The service is healthy, so this host may serve it.
-    Well,
+    #[serde(rename = "Well")]
+    Healthy,
     /// The service is unhealthy.
-    Ill,
+    #[serde(rename = "Ill")]
+    Unhealthy,
 }
 
 /// A transition between health states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     /// The service has become healthy.
-    Rose,
+    BecameHealthy,
     /// The service has become unhealthy.
-    Fell,
+    BecameUnhealthy,
 }
 
 /// The health of one service. It can be saved and then restored by the next agent, provided that it uses the same
@@ -86,14 +88,14 @@ impl Health {
 
     /// Creates the state for a service whose health is known from the previous agent.
     #[must_use]
-    pub fn known(rules: Rules, well: bool, now: Time) -> Self {
-        Health { state: if well { State::Well } else { State::Ill }, ..Health::new(rules, now) }
+    pub fn with_state(rules: Rules, well: bool, now: Time) -> Self {
+        Health { state: if well { State::Healthy } else { State::Unhealthy }, ..Health::new(rules, now) }
     }
 
     /// Applies new rules after an agent restart or a reload. Earlier results do not count towards the next transition,
     /// because the check may have changed.
     #[must_use]
-    pub fn continued(self, rules: Rules, now: Time) -> Self {
+    pub fn resume_with(self, rules: Rules, now: Time) -> Self {
         Health { rules, last: now, run: 0, ..self }
     }
 
@@ -105,8 +107,8 @@ impl Health {
 
     /// Returns whether the service is healthy enough to be served on this host.
     #[must_use]
-    pub fn is_well(&self) -> bool {
-        self.state == State::Well
+    pub fn is_healthy(&self) -> bool {
+        self.state == State::Healthy
     }
 
     /// Returns when the current state was entered.
@@ -117,27 +119,29 @@ impl Health {
 
     /// Returns the end of a flapping service's hold-down period, or `None` if it is not held down.
     #[must_use]
-    pub fn held_until(&self) -> Option<Time> {
+    pub fn held_down_until(&self) -> Option<Time> {
         self.held_until
     }
 
     /// Returns whether the service is unhealthy only because it is held down.
     #[must_use]
-    pub fn is_held(&self, now: Time) -> bool {
-        self.state == State::Ill && self.has_enough(true) && self.held_until.is_some_and(|end| now < end)
+    pub fn is_held_down(&self, now: Time) -> bool {
+        self.state == State::Unhealthy
+            && self.has_enough(true)
+            && self.held_until.is_some_and(|end| now < end)
     }
 
     /// Ends the hold-down early if nothing else keeps the service unhealthy. Earlier failures still count towards the
     /// next hold-down time.
-    pub fn end_pause(&mut self, now: Time) {
-        if self.is_held(now) {
+    pub fn end_hold_down(&mut self, now: Time) {
+        if self.is_held_down(now) {
             self.held_until = Some(now);
         }
     }
 
     /// Returns whether enough consecutive checks have failed to make the service unhealthy.
     #[must_use]
-    pub fn fails(&self) -> bool {
+    pub fn is_failing(&self) -> bool {
         self.has_enough(false)
     }
 
@@ -145,21 +149,21 @@ impl Health {
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         match self.state {
-            State::Well => Some(self.last + self.silence()),
+            State::Healthy => Some(self.last + self.result_timeout()),
             // The deadline only applies if the checks will not have timed out by then.
-            State::Unknown | State::Ill if self.has_enough(true) => {
-                self.held_until.filter(|end| *end < self.last + self.silence())
+            State::Unknown | State::Unhealthy if self.has_enough(true) => {
+                self.held_until.filter(|end| *end < self.last + self.result_timeout())
             }
-            State::Unknown | State::Ill => None,
+            State::Unknown | State::Unhealthy => None,
         }
     }
 
     /// Records a check result. Results must be passed in chronological order.
-    pub fn checked(&mut self, now: Time, ok: bool) -> Option<Change> {
-        let silent = self.note_silence(now);
+    pub fn record_check(&mut self, now: Time, ok: bool) -> Option<Change> {
+        let silent = self.check_timeout(now);
         self.run = if self.last_ok == ok { self.run.saturating_add(1) } else { 1 };
         (self.last, self.last_ok) = (now, ok);
-        if self.state != State::Ill && self.has_enough(false) {
+        if self.state != State::Unhealthy && self.has_enough(false) {
             return Some(self.fall(now));
         }
         // Report one transition at a time. If a timeout has just made the service unhealthy, it can only recover on a
@@ -169,72 +173,75 @@ impl Health {
 
     /// Applies time-based transitions. Call this at [`Self::next_deadline`].
     pub fn tick(&mut self, now: Time) -> Option<Change> {
-        self.note_silence(now).or_else(|| self.rise_if_due(now))
+        self.check_timeout(now).or_else(|| self.rise_if_due(now))
     }
 
     /// Discards earlier results and fails the service if the checks have stopped reporting.
-    fn note_silence(&mut self, now: Time) -> Option<Change> {
-        if now < self.last + self.silence() {
+    fn check_timeout(&mut self, now: Time) -> Option<Change> {
+        if now < self.last + self.result_timeout() {
             return None;
         }
         self.run = 0;
-        self.is_well().then(|| self.fall(now))
+        self.is_healthy().then(|| self.fall(now))
     }
 
     fn rise_if_due(&mut self, now: Time) -> Option<Change> {
         let held = self.held_until.is_some_and(|end| now < end);
-        if self.state == State::Well || held || !self.has_enough(true) {
+        if self.state == State::Healthy || held || !self.has_enough(true) {
             return None;
         }
-        (self.state, self.since, self.held_until) = (State::Well, now, None);
-        Some(Change::Rose)
+        (self.state, self.since, self.held_until) = (State::Healthy, now, None);
+        Some(Change::BecameHealthy)
     }
 
     fn fall(&mut self, now: Time) -> Change {
-        if self.state == State::Well {
+        if self.state == State::Healthy {
             self.count_strike(now.since(self.since));
-            let pause = self.pause();
+            let pause = self.hold_down_time();
             self.held_until = (!pause.is_zero()).then(|| now + pause);
         }
-        (self.state, self.since) = (State::Ill, now);
-        Change::Fell
+        (self.state, self.since) = (State::Unhealthy, now);
+        Change::BecameUnhealthy
     }
 
     /// Adds a strike after a short healthy period, or removes strikes after a longer one.
     fn count_strike(&mut self, well_for: Duration) {
-        if well_for < self.soon() {
-            if self.pause() < MAX_PAUSE {
+        if well_for < self.flap_window() {
+            if self.hold_down_time() < MAX_HOLD_DOWN {
                 self.strikes += 1;
             }
             return;
         }
         let mut left = well_for;
-        while self.strikes > 0 && left >= self.soon() {
-            left -= self.soon();
+        while self.strikes > 0 && left >= self.flap_window() {
+            left -= self.flap_window();
             self.strikes -= 1;
         }
     }
 
     /// Returns the hold-down time for the current number of strikes. It is zero without strikes, twice the service's
     /// recovery time for the first strike, and doubles with each further strike.
-    fn pause(&self) -> Duration {
+    fn hold_down_time(&self) -> Duration {
         let Some(doublings) = self.strikes.checked_sub(1) else { return Duration::ZERO };
         let first = self.rules.interval.saturating_mul(2 * u32::from(self.rules.rise.max(1)));
-        first.saturating_mul(1_u32.checked_shl(doublings.into()).unwrap_or(u32::MAX)).min(MAX_PAUSE)
+        first.saturating_mul(1_u32.checked_shl(doublings.into()).unwrap_or(u32::MAX)).min(MAX_HOLD_DOWN)
     }
 
     /// Returns the window after a recovery in which a failure counts as a strike.
     ///
     /// It includes the `fall` check intervals that are needed to detect a failure. A service that was held down for a
     /// long time must also stay healthy for longer.
-    fn soon(&self) -> Duration {
+    fn flap_window(&self) -> Duration {
         let seen = self.rules.interval.saturating_mul(self.rules.fall.max(1).into());
-        SOON.max(self.pause() * 2).saturating_add(seen)
+        FLAP_WINDOW.max(self.hold_down_time() * 2).saturating_add(seen)
     }
 
     /// Returns how long the checks may produce no results before they are considered broken.
-    fn silence(&self) -> Duration {
-        self.rules.interval.saturating_mul(u32::from(self.rules.fall.max(1)) + 1).saturating_add(LATE)
+    fn result_timeout(&self) -> Duration {
+        self.rules
+            .interval
+            .saturating_mul(u32::from(self.rules.fall.max(1)) + 1)
+            .saturating_add(CHECK_GRACE_PERIOD)
     }
 
     fn has_enough(&self, ok: bool) -> bool {

@@ -14,15 +14,15 @@
 extern crate alloc;
 
 pub mod connection_lists;
+pub mod delivery;
 mod eligibility;
-pub mod findings;
 pub mod generation;
 pub mod health;
 pub mod node;
 pub mod ownership;
+pub mod probe_results;
 pub mod report;
 pub mod service;
-pub mod sight;
 pub mod slice_states;
 pub mod slices;
 pub mod time;

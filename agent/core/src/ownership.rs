@@ -23,11 +23,11 @@ const CONTEXT: &[u8] = b"onemac/ownership/1";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
     hosts: Vec<String>,
-    /// For each slice, the owner's index in `hosts`, or `NOBODY` if no host is eligible.
+    /// For each slice, the owner's index in `hosts`, or `NO_OWNER` if no host is eligible.
     owners: Vec<u16>,
 }
 
-const NOBODY: u16 = u16::MAX;
+const NO_OWNER: u16 = u16::MAX;
 
 impl Table {
     /// Returns the owner of `slice`, or `None` if no host is eligible or the slice does not exist.
@@ -41,7 +41,7 @@ impl Table {
     }
 
     /// Returns the number of slices.
-    pub fn slices(&self) -> u32 {
+    pub fn slice_count(&self) -> u32 {
         self.owners.len() as u32
     }
 }
@@ -65,8 +65,8 @@ pub fn table(cluster: &str, service: &str, hosts: &BTreeMap<String, Candidate>, 
     let eligible: Vec<u64> =
         hosts.values().map(|c| if c.eligible { u64::from(c.weight) } else { 0 }).collect();
 
-    let mut home = vec![NOBODY; slices as usize];
-    deal(&mut home, &scores, quotas(&weights, &vec![0; weights.len()], slices));
+    let mut home = vec![NO_OWNER; slices as usize];
+    assign_unowned(&mut home, &scores, quotas(&weights, &vec![0; weights.len()], slices));
     let owners = if weights == eligible { home } else { refill(&home, &scores, &eligible, slices) };
     Table { hosts: hosts.keys().cloned().collect(), owners }
 }
@@ -75,13 +75,13 @@ pub fn table(cluster: &str, service: &str, hosts: &BTreeMap<String, Candidate>, 
 fn refill(home: &[u16], scores: &[Vec<u64>], weights: &[u64], slices: u32) -> Vec<u16> {
     let mut held: Vec<Vec<u32>> = vec![Vec::new(); scores.len()];
     for (slice, &host) in home.iter().enumerate() {
-        if host != NOBODY {
+        if host != NO_OWNER {
             held[usize::from(host)].push(slice as u32);
         }
     }
     let counts: Vec<u64> = held.iter().map(|h| h.len() as u64).collect();
     let mut quotas = quotas(weights, &counts, slices);
-    let mut owners = vec![NOBODY; home.len()];
+    let mut owners = vec![NO_OWNER; home.len()];
     for (host, mut mine) in held.into_iter().enumerate() {
         mine.sort_by_key(|&s| (core::cmp::Reverse(scores[host][s as usize]), s));
         mine.truncate(quotas[host] as usize);
@@ -90,7 +90,7 @@ fn refill(home: &[u16], scores: &[Vec<u64>], weights: &[u64], slices: u32) -> Ve
             owners[slice as usize] = host as u16;
         }
     }
-    deal(&mut owners, scores, quotas);
+    assign_unowned(&mut owners, scores, quotas);
     owners
 }
 
@@ -99,12 +99,12 @@ fn refill(home: &[u16], scores: &[Vec<u64>], weights: &[u64], slices: u32) -> Ve
 ///
 /// Scores are uniformly distributed, so the pairs are processed in score bands of about four pairs per slice. Most
 /// slices get an owner in the top band, and the pairs below it never need sorting.
-fn deal(owners: &mut [u16], scores: &[Vec<u64>], mut quotas: Vec<u64>) {
+fn assign_unowned(owners: &mut [u16], scores: &[Vec<u64>], mut quotas: Vec<u64>) {
     let mut free: Vec<usize> = (0..owners.len()).collect();
     let mut pairs: Vec<(u64, u16, u32)> = Vec::new();
     let mut highest = u64::MAX;
     loop {
-        free.retain(|&slice| owners[slice] == NOBODY);
+        free.retain(|&slice| owners[slice] == NO_OWNER);
         let open: Vec<usize> = (0..quotas.len()).filter(|&host| quotas[host] > 0).collect();
         if free.is_empty() || open.is_empty() {
             return;
@@ -117,7 +117,7 @@ fn deal(owners: &mut [u16], scores: &[Vec<u64>], mut quotas: Vec<u64>) {
         pairs.sort_unstable_by_key(|&(score, host, slice)| (core::cmp::Reverse(score), host, slice));
         for (_, host, slice) in pairs.drain(..) {
             let quota = &mut quotas[usize::from(host)];
-            if owners[slice as usize] == NOBODY && *quota > 0 {
+            if owners[slice as usize] == NO_OWNER && *quota > 0 {
                 owners[slice as usize] = host;
                 *quota -= 1;
             }

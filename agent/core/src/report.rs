@@ -10,11 +10,11 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::findings::Findings;
+use crate::delivery::Delivery;
 use crate::generation::Generation;
-use crate::sight::Sight;
+use crate::probe_results::ProbeResults;
 use crate::slices::SliceSet;
-use crate::view::{DefinitionId, ViewId};
+use crate::view::{ConfigId, ViewId};
 
 /// Phase of a host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,13 +35,14 @@ pub enum HostState {
 
 /// A host's serving role, which hosts with other protocol versions can also decode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Part {
+pub enum ServingRole {
     /// The host is not serving, and will not serve until its state changes.
     None,
     /// The host is about to serve.
     Candidate,
     /// The host may be accepting new flows.
-    Serves,
+    #[serde(rename = "Serves")]
+    Serving,
 }
 
 /// Orders the reports of one host, first by incarnation and then by sequence number.
@@ -58,7 +59,7 @@ pub const INCARNATION_MAX: u64 = (1 << 62) - 1;
 
 impl Stamp {
     /// Returns whether the incarnation does not exceed [`INCARNATION_MAX`].
-    pub fn is_possible(self) -> bool {
+    pub fn is_valid(self) -> bool {
         self.incarnation <= INCARNATION_MAX
     }
 }
@@ -68,18 +69,18 @@ impl Stamp {
 pub type Claims = BTreeMap<String, SliceSet>;
 
 /// Returns the slices of one service, or an empty set if `claims` has none.
-pub(crate) fn of<'a>(claims: &'a Claims, service: &str) -> &'a SliceSet {
+pub(crate) fn service_slices<'a>(claims: &'a Claims, service: &str) -> &'a SliceSet {
     static NONE: SliceSet = SliceSet::new();
     claims.get(service).unwrap_or(&NONE)
 }
 
 /// Merges `more` into `claims`, service by service.
-pub(crate) fn add(claims: &mut Claims, more: &Claims) {
-    more.iter().for_each(|(service, slices)| claims.entry(service.clone()).or_default().add(slices));
+pub(crate) fn merge_claims(claims: &mut Claims, more: &Claims) {
+    more.iter().for_each(|(service, slices)| claims.entry(service.clone()).or_default().union_with(slices));
 }
 
 /// Maximum length in bytes of a health check failure reason in a report.
-pub const WHY_MAX: usize = 64;
+pub const MAX_REASON_LEN: usize = 64;
 
 /// The state that a host publishes to its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,7 +90,8 @@ pub struct Report {
     /// The report's incarnation and sequence number.
     pub stamp: Stamp,
     /// The config that the host is running with.
-    pub definition: DefinitionId,
+    #[serde(rename = "definition")]
+    pub config: ConfigId,
     /// The MAC address of the host's service interface, to which other hosts relay packets.
     pub mac: [u8; 6],
     /// Phase of the host.
@@ -100,7 +102,8 @@ pub struct Report {
     ///
     /// Either it has received no frame from another host in this incarnation, or it has received none for too long and
     /// is ending the incarnation. A joining host starts listening on the first frame.
-    pub deaf: bool,
+    #[serde(rename = "deaf")]
+    pub isolated: bool,
     /// Whether the host is joining and only has to finish listening before it serves, or may soon take over without a
     /// majority.
     pub candidate: bool,
@@ -109,16 +112,19 @@ pub struct Report {
     pub view: Option<ViewId>,
     /// The services that the operator has drained on the host.
     pub drained: BTreeSet<String>,
-    /// The services whose health check is failing, each with a reason of at most [`WHY_MAX`] bytes.
-    pub ill: BTreeMap<String, String>,
+    /// The services whose health check is failing, each with a reason of at most [`MAX_REASON_LEN`] bytes.
+    #[serde(rename = "ill")]
+    pub health_failures: BTreeMap<String, String>,
     /// The `mode: single` services without `preempt` that the host holds.
     pub holds: BTreeSet<String>,
     /// Whether client traffic reaches other hosts but not this one, in which case it releases its slices.
-    pub blind: bool,
+    #[serde(rename = "blind")]
+    pub no_delivery: bool,
     /// The delivery probes that reach the host.
-    pub sight: Sight,
+    #[serde(rename = "sight")]
+    pub delivery: Delivery,
     /// The config that the host will switch to once all hosts have it.
-    pub staged: Option<DefinitionId>,
+    pub staged: Option<ConfigId>,
     /// Slices that the host's kernel may be accepting.
     pub claims: Claims,
     /// Slices that the host's kernel may be relaying, keyed by the receiving host.
@@ -128,63 +134,69 @@ pub struct Report {
     /// Slices that the host does not accept but in which it may still have connections.
     pub moving: Claims,
     /// The connections that the host has found in the `moving` slices.
-    pub left: Left,
+    pub left: RemainingConnections,
     /// The latest report received from each host. This proves what the sender knew when it sent this report.
     pub heard: BTreeMap<String, Stamp>,
 }
 
 impl Report {
     /// Returns the host's serving role.
-    pub fn part(&self) -> Part {
+    pub fn serving_role(&self) -> ServingRole {
         let holds = || !self.relayed.is_empty() || self.claims.values().any(|slices| !slices.is_empty());
         match self.state {
-            HostState::Serving | HostState::Draining => Part::Serves,
-            HostState::Leaving if holds() => Part::Serves,
-            HostState::Joining if self.candidate => Part::Candidate,
-            HostState::Joining | HostState::Leaving | HostState::Left => Part::None,
+            HostState::Serving | HostState::Draining => ServingRole::Serving,
+            HostState::Leaving if holds() => ServingRole::Serving,
+            HostState::Joining if self.candidate => ServingRole::Candidate,
+            HostState::Joining | HostState::Leaving | HostState::Left => ServingRole::None,
         }
     }
 
     /// Creates a minimal report that contains only a host, its config and its phase.
-    pub fn plain(host: String, stamp: Stamp, definition: DefinitionId, state: HostState) -> Self {
-        Report { host, stamp, definition, state, weight: 1, ..Report::default() }
+    pub fn minimal(host: String, stamp: Stamp, config: ConfigId, state: HostState) -> Self {
+        Report { host, stamp, config, state, weight: 1, ..Report::default() }
     }
 }
 
 /// The protocol version of the release whose reports had no additional fields.
-const PLAIN: u8 = 7;
+const BASE_PROTOCOL_VERSION: u8 = 7;
 
 /// The protocol version that this binary implements.
-pub const SPEAKS: u8 = 9;
+pub const PROTOCOL_VERSION: u8 = 9;
 
 /// Additional report fields that hosts with protocol version 7 do not know. A rule that depends on one of them only
-/// applies to peers that support version 8 ([`crate::node::Node::speaks`]).
+/// applies to peers that support version 8 ([`crate::node::Node::protocol_version`]).
 ///
 /// This type is stored in recordings, so it cannot be extended. Newer fields are in [`Extras`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct More {
+pub struct ReportExtension {
     /// The latest protocol version that the host supports.
-    pub speaks: u8,
+    #[serde(rename = "speaks")]
+    pub protocol_version: u8,
     /// A short digest of each key in the host's active config.
     pub keys: Vec<u32>,
     /// The host's probe results for the service network.
-    pub findings: Findings,
+    #[serde(rename = "findings")]
+    pub probe_results: ProbeResults,
 }
 
-impl More {
+impl ReportExtension {
     /// Returns the values assumed for a host with protocol version 7, which sends no additional fields.
-    pub const fn nothing() -> Self {
-        More { speaks: PLAIN, keys: Vec::new(), findings: Findings::nothing() }
+    pub const fn empty() -> Self {
+        ReportExtension {
+            protocol_version: BASE_PROTOCOL_VERSION,
+            keys: Vec::new(),
+            probe_results: ProbeResults::empty(),
+        }
     }
 }
 
-impl Default for More {
+impl Default for ReportExtension {
     fn default() -> Self {
-        More::nothing()
+        ReportExtension::empty()
     }
 }
 
-/// Fields that hosts with protocol version 9 send after [`More`]. Older hosts ignore them and do not send them.
+/// Fields that hosts with protocol version 9 send after [`ReportExtension`]. Older hosts ignore them and do not send them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extras {
     /// The generation of the active config, if known.
@@ -198,7 +210,7 @@ pub struct Extras {
 /// Most reports from a host differ only in their stamps. In that case only the stamps here are new, and `report` is
 /// shared with the previous one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Heard {
+pub struct ReceivedReport {
     /// The contents of the report. Its stamps may be those of an earlier report.
     pub report: Arc<Report>,
     /// The report's incarnation and sequence number.
@@ -207,17 +219,17 @@ pub struct Heard {
     pub acknowledged: Option<Stamp>,
 }
 
-impl Heard {
+impl ReceivedReport {
     /// Converts a report into the form in which `receiver` stores it.
-    pub fn by(receiver: &str, report: Arc<Report>) -> Self {
+    pub fn for_receiver(receiver: &str, report: Arc<Report>) -> Self {
         let acknowledged = report.heard.get(receiver).copied();
-        Heard { stamp: report.stamp, acknowledged, report }
+        ReceivedReport { stamp: report.stamp, acknowledged, report }
     }
 }
 
 /// Connections that remain on the previous owner of moved slices.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Left {
+pub struct RemainingConnections {
     /// Number of connections.
     pub connections: u32,
     /// Age of the oldest connection in seconds, or 0 if unknown.
@@ -226,7 +238,7 @@ pub struct Left {
 
 impl HostState {
     /// Returns whether the host owns the slices that its view assigns to it.
-    pub fn serves(self) -> bool {
+    pub fn is_serving(self) -> bool {
         matches!(self, HostState::Serving | HostState::Draining)
     }
 }

@@ -33,13 +33,14 @@ pub struct Service {
     /// How the service is distributed across its hosts.
     pub mode: Mode,
     /// Whether unhealthy hosts serve the service when no host is healthy.
-    pub ill_serve: bool,
+    #[serde(rename = "ill_serve")]
+    pub serve_when_all_unhealthy: bool,
 }
 
 impl Service {
     /// Creates a service that is shared by all hosts.
     pub fn shared(name: impl Into<String>) -> Self {
-        Service { name: name.into(), ill_serve: true, ..Service::default() }
+        Service { name: name.into(), serve_when_all_unhealthy: true, ..Service::default() }
     }
 }
 
@@ -60,11 +61,14 @@ pub enum Ineligible {
     /// The host's weight is 0.
     NoWeight,
     /// Client traffic reaches another host but not this one.
-    Blind,
+    #[serde(rename = "blind")]
+    NoDelivery,
     /// The service's health check is failing on the host.
-    Ill,
+    #[serde(rename = "ill")]
+    Unhealthy,
     /// The host could serve, but another one holds the service (`mode: single`).
     Standby,
     /// The host could serve, but a linked service that runs on the same hosts is unhealthy or drained on it.
-    Companion,
+    #[serde(rename = "companion")]
+    LinkedService,
 }

@@ -21,7 +21,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::report::{Claims, add};
+use crate::report::{Claims, merge_claims};
 use crate::slices::SliceSet;
 
 /// How the kernel treats the slices of one service. Packets for slices that are in none of the sets are dropped.
@@ -33,7 +33,8 @@ pub struct ServiceSlices {
     pub shared: SliceSet,
     /// The subset of `shared` for which other hosts have listed their connections. All other unknown connections are
     /// reset.
-    pub heir: SliceSet,
+    #[serde(rename = "heir")]
+    pub successor: SliceSet,
     /// The hosts that provided those lists, and the slices that each one listed.
     pub listed: BTreeMap<String, SliceSet>,
     /// The subset of `accepted` that the previous owner is still relaying to this host.
@@ -60,7 +61,7 @@ pub enum SliceState<'a> {
     /// Packets are accepted, but those of unknown connections are silently dropped.
     Shared,
     /// Packets are accepted, but those of connections known to belong to another host are silently dropped.
-    Heir,
+    Successor,
     /// Like `Shared`, but duplicate packets are also dropped.
     Taking,
     /// Only local connections are accepted.
@@ -77,7 +78,7 @@ impl ServiceSlices {
         if self.accepted.contains(slice) {
             return match () {
                 () if self.taking.contains(slice) => SliceState::Taking,
-                () if self.heir.contains(slice) => SliceState::Heir,
+                () if self.successor.contains(slice) => SliceState::Successor,
                 () if self.shared.contains(slice) => SliceState::Shared,
                 () => SliceState::Own,
             };
@@ -94,26 +95,26 @@ impl ServiceSlices {
 
     /// Returns all slices that are being relayed to any host.
     pub fn all_relaying(&self) -> SliceSet {
-        self.relaying.values().fold(SliceSet::new(), |all, slices| all.or(slices))
+        self.relaying.values().fold(SliceSet::new(), |all, slices| all.union(slices))
     }
 
     /// Returns the slices that may have local connections even though the kernel does not accept new flows in them
     /// directly.
-    pub fn connections(&self) -> SliceSet {
-        self.moving.or(&self.all_relaying()).or(&self.incoming).minus(&self.accepted)
+    pub fn connection_only_slices(&self) -> SliceSet {
+        self.moving.union(&self.all_relaying()).union(&self.incoming).difference(&self.accepted)
     }
 
     /// Returns the union of two states, which is an upper bound while it is unknown which of them the kernel has.
-    pub fn or(&self, other: &ServiceSlices) -> ServiceSlices {
+    pub fn union(&self, other: &ServiceSlices) -> ServiceSlices {
         ServiceSlices {
-            accepted: self.accepted.or(&other.accepted),
-            shared: self.shared.or(&other.shared),
-            heir: self.heir.or(&other.heir),
-            listed: both(&self.listed, &other.listed),
-            taking: self.taking.or(&other.taking),
-            relaying: both(&self.relaying, &other.relaying),
-            incoming: self.incoming.or(&other.incoming),
-            moving: self.moving.or(&other.moving),
+            accepted: self.accepted.union(&other.accepted),
+            shared: self.shared.union(&other.shared),
+            successor: self.successor.union(&other.successor),
+            listed: union_by_host(&self.listed, &other.listed),
+            taking: self.taking.union(&other.taking),
+            relaying: union_by_host(&self.relaying, &other.relaying),
+            incoming: self.incoming.union(&other.incoming),
+            moving: self.moving.union(&other.moving),
         }
     }
 }
@@ -139,12 +140,12 @@ pub fn inherit(
         let next = match (former, &others[..]) {
             // The connection lists were built for the other service.
             (None, [one]) => {
-                ServiceSlices { heir: SliceSet::new(), listed: BTreeMap::new(), ..(*one).clone() }
+                ServiceSlices { successor: SliceSet::new(), listed: BTreeMap::new(), ..(*one).clone() }
             }
             _ => {
                 let all = others.into_iter().chain(former);
                 let lived = |slices: SliceSet, held: &ServiceSlices| {
-                    slices.or(&held.accepted).or(&held.connections())
+                    slices.union(&held.accepted).union(&held.connection_only_slices())
                 };
                 let moving = all.filter(|_| followed.contains(service)).fold(SliceSet::new(), lived);
                 ServiceSlices { moving, ..ServiceSlices::default() }
@@ -155,14 +156,14 @@ pub fn inherit(
 }
 
 /// Returns the per-host union of two maps of slice sets.
-fn both(one: &Claims, other: &Claims) -> Claims {
+fn union_by_host(one: &Claims, other: &Claims) -> Claims {
     let mut both = one.clone();
-    add(&mut both, other);
+    merge_claims(&mut both, other);
     both
 }
 
 /// Extracts one slice set from the state of each service.
-pub fn pick(states: &SliceStates, set: impl Fn(&ServiceSlices) -> SliceSet) -> Claims {
+pub fn select_per_service(states: &SliceStates, set: impl Fn(&ServiceSlices) -> SliceSet) -> Claims {
     states.iter().map(|(service, held)| (service.clone(), set(held))).collect()
 }
 
@@ -179,7 +180,7 @@ mod tests {
         let held = ServiceSlices {
             accepted: set(&[1, 2, 3, 7]),
             shared: set(&[2, 3, 7]),
-            heir: set(&[7]),
+            successor: set(&[7]),
             listed: BTreeMap::new(),
             taking: set(&[3]),
             relaying: BTreeMap::from([("b".into(), set(&[4]))]),
@@ -188,8 +189,8 @@ mod tests {
         };
         let states: [SliceState<'_>; 8] = core::array::from_fn(|slice| held.state(slice as u32));
         use SliceState::*;
-        assert_eq!(states, [Foreign, Own, Shared, Taking, Relaying("b"), Incoming, Moving, Heir]);
-        assert_eq!(held.connections(), set(&[4, 5, 6]));
+        assert_eq!(states, [Foreign, Own, Shared, Taking, Relaying("b"), Incoming, Moving, Successor]);
+        assert_eq!(held.connection_only_slices(), set(&[4, 5, 6]));
     }
 
     #[test]
@@ -197,7 +198,7 @@ mod tests {
         let held = |accepted: &[u32], moving: &[u32]| ServiceSlices {
             accepted: set(accepted),
             shared: set(accepted),
-            heir: set(accepted),
+            successor: set(accepted),
             moving: set(moving),
             ..ServiceSlices::default()
         };
@@ -210,7 +211,7 @@ mod tests {
 
         let mut states = before.clone();
         inherit(&mut states, &sources("web", &["default"]), &followed);
-        let copy = ServiceSlices { heir: set(&[]), ..held(&[1, 2], &[3]) };
+        let copy = ServiceSlices { successor: set(&[]), ..held(&[1, 2], &[3]) };
         assert_eq!((&states["web"], &states["default"]), (&copy, &before["default"]));
 
         let mut states = before.clone();

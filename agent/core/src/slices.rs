@@ -39,7 +39,7 @@ impl SliceSet {
     }
 
     /// Adds all slices of `other`.
-    pub fn add(&mut self, other: &SliceSet) {
+    pub fn union_with(&mut self, other: &SliceSet) {
         self.bits.resize(self.bits.len().max(other.bits.len()), 0);
         self.bits.iter_mut().zip(&other.bits).for_each(|(a, b)| *a |= b);
     }
@@ -62,7 +62,7 @@ impl SliceSet {
     }
 
     /// Returns the slices that are in this set but not in `other`.
-    pub fn minus(&self, other: &SliceSet) -> SliceSet {
+    pub fn difference(&self, other: &SliceSet) -> SliceSet {
         let mut set = self.clone();
         set.bits.iter_mut().zip(&other.bits).for_each(|(a, b)| *a &= !b);
         set.trim();
@@ -70,16 +70,16 @@ impl SliceSet {
     }
 
     /// Returns the slices that are in both sets.
-    pub fn and(&self, other: &SliceSet) -> SliceSet {
+    pub fn intersection(&self, other: &SliceSet) -> SliceSet {
         let mut set = SliceSet { bits: self.bits.iter().zip(&other.bits).map(|(a, b)| a & b).collect() };
         set.trim();
         set
     }
 
     /// Returns the slices that are in either set.
-    pub fn or(&self, other: &SliceSet) -> SliceSet {
+    pub fn union(&self, other: &SliceSet) -> SliceSet {
         let mut set = self.clone();
-        set.add(other);
+        set.union_with(other);
         set
     }
 
@@ -193,9 +193,9 @@ mod tests {
             let (sa, sb): (SliceSet, SliceSet) = (a.iter().copied().collect(), b.iter().copied().collect());
             let list = |s: &SliceSet| s.iter().collect::<BTreeSet<_>>();
             prop_assert_eq!(list(&sa), a.clone());
-            prop_assert_eq!(list(&sa.minus(&sb)), &a - &b);
-            prop_assert_eq!(list(&sa.and(&sb)), &a & &b);
-            prop_assert_eq!(list(&sa.or(&sb)), &a | &b);
+            prop_assert_eq!(list(&sa.difference(&sb)), &a - &b);
+            prop_assert_eq!(list(&sa.intersection(&sb)), &a & &b);
+            prop_assert_eq!(list(&sa.union(&sb)), &a | &b);
             prop_assert_eq!(sa.len() as usize, a.len());
         }
     }

@@ -67,7 +67,7 @@ impl Timing {
     ///
     /// This is long enough to tolerate two consecutive lost messages with a lease of five heartbeats, and short enough
     /// that our lease, or those of our peers, can still be renewed.
-    pub fn silence(&self) -> Duration {
+    pub fn silence_timeout(&self) -> Duration {
         self.lease / 2
     }
 }

@@ -16,7 +16,8 @@ pub struct Cluster {
     /// The cluster's name.
     pub name: String,
     /// A digest of all config settings that must be identical on every host.
-    pub definition: DefinitionId,
+    #[serde(rename = "definition")]
+    pub config: ConfigId,
     /// Number of slices that the client hash space is divided into.
     pub slices: u32,
     /// The configured hosts and their weights, in the range 0..=100.
@@ -39,7 +40,7 @@ impl Cluster {
 
 /// Identifies a cluster config by a 16-byte BLAKE3 digest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct DefinitionId(pub [u8; 16]);
+pub struct ConfigId(pub [u8; 16]);
 
 /// Identifies a view by a 16-byte BLAKE3 digest of all inputs to the ownership calculation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -63,7 +64,7 @@ impl fmt::Debug for ViewId {
 ///
 /// The marker appears only in views whose hosts all support this rule. The view ID therefore reflects whether the rule
 /// applies, and is unchanged for hosts that do not support it.
-const LAST: &str = "";
+const LAST_RESORT: &str = "";
 
 /// A host in a view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,25 +75,27 @@ pub struct Member {
     pub weight: u8,
     /// Whether the host may own slices. This is false while it is leaving.
     pub eligible: bool,
-    /// The services that the operator has drained on the host, and possibly the `LAST` marker.
+    /// The services that the operator has drained on the host, and possibly the `LAST_RESORT` marker.
     pub drained: BTreeSet<String>,
     /// The services whose health check is failing on the host.
-    pub ill: BTreeSet<String>,
+    #[serde(rename = "ill")]
+    pub unhealthy: BTreeSet<String>,
     /// The `mode: single` services without `preempt` that the host holds. It keeps all of their slices.
     pub holds: BTreeSet<String>,
     /// Whether the host receives no client traffic.
-    pub blind: bool,
+    #[serde(rename = "blind")]
+    pub no_delivery: bool,
 }
 
 impl Member {
     /// Returns whether the host serves when no other host does, even though it is leaving, drained or has weight 0.
-    pub fn serves_last(&self) -> bool {
-        self.drained.contains(LAST)
+    pub fn is_last_resort(&self) -> bool {
+        self.drained.contains(LAST_RESORT)
     }
 
     /// Allows the host to serve when no other host does.
-    pub fn serve_last(&mut self) {
-        self.drained.insert(LAST.into());
+    pub fn set_last_resort(&mut self) {
+        self.drained.insert(LAST_RESORT.into());
     }
 }
 
@@ -111,13 +114,13 @@ impl View {
     pub fn new(cluster: &Cluster, members: BTreeMap<String, Member>) -> Self {
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"onemac/view/4");
-        hasher.update(&cluster.definition.0);
+        hasher.update(&cluster.config.0);
         for (name, member) in &members {
             hasher.update(&[name.len() as u8]);
             hasher.update(name.as_bytes());
             hasher.update(&member.incarnation.to_le_bytes());
-            hasher.update(&[member.weight, u8::from(member.eligible), u8::from(member.blind)]);
-            for services in [&member.drained, &member.ill, &member.holds] {
+            hasher.update(&[member.weight, u8::from(member.eligible), u8::from(member.no_delivery)]);
+            for services in [&member.drained, &member.unhealthy, &member.holds] {
                 hasher.update(&[services.len() as u8]);
                 for service in services {
                     hasher.update(&[service.len() as u8]);

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use onemac_core::node::{Action, Input, Node};
-use onemac_core::report::{Heard, HostState, Report, Stamp};
+use onemac_core::report::{HostState, ReceivedReport, Report, Stamp};
 use onemac_core::service::Service;
 use onemac_core::time::{Time, Timing};
-use onemac_core::view::{Cluster, DefinitionId, ViewId};
+use onemac_core::view::{Cluster, ConfigId, ViewId};
 
-const DEFINITION: DefinitionId = DefinitionId([7; 16]);
+const CONFIG: ConfigId = ConfigId([7; 16]);
 const HEARTBEAT: u64 = 100;
 
 /// Returns host b of a two-host cluster, started at `now`.
 fn host_b(now: Time) -> Node {
     let cluster = Cluster {
         name: "test".into(),
-        definition: DEFINITION,
+        config: CONFIG,
         slices: 1,
         hosts: BTreeMap::from([("a".into(), 1), ("b".into(), 1)]),
         services: vec![Service::shared("dns")],
@@ -39,9 +39,9 @@ fn report_before_first_frame_does_not_count_as_ack() {
     b.handle(now, Input::Sent { at: now });
 
     let says = |b: &Node, seq| {
-        let plain = Report::plain("a".into(), Stamp { incarnation: 1, seq }, DEFINITION, HostState::Serving);
+        let plain = Report::minimal("a".into(), Stamp { incarnation: 1, seq }, CONFIG, HostState::Serving);
         let report = Report { heard: [("b".into(), b.report().stamp)].into(), ..plain };
-        Input::Heard(vec![Heard::by("b", Arc::new(report))])
+        Input::ReportsReceived(vec![ReceivedReport::for_receiver("b", Arc::new(report))])
     };
     let first = says(&b, 1);
     b.handle(now, first);
@@ -89,10 +89,10 @@ fn yields_to_serving_peer_that_cannot_receive() {
     assert!(b.state() == HostState::Serving && accepts(&b));
 
     let says = |seq, state, candidate| {
-        let plain = Report::plain("a".into(), Stamp { incarnation: 2, seq }, DEFINITION, state);
+        let plain = Report::minimal("a".into(), Stamp { incarnation: 2, seq }, CONFIG, state);
         let view = Some(ViewId([2; 16]));
         let report = Report { candidate, view, drained: ["dns".into()].into(), ..plain };
-        Input::Heard(vec![Heard::by("b", Arc::new(report))])
+        Input::ReportsReceived(vec![ReceivedReport::for_receiver("b", Arc::new(report))])
     };
     feed(&mut b, now, says(1, HostState::Joining, true));
     now += HEARTBEAT;
@@ -122,9 +122,13 @@ fn waits_for_peer_seen_once_without_ack() {
     let (start, heartbeat, lease) = (10_000, HEARTBEAT, 800);
     let mut b = host_b(Time::from_millis(start));
     feed(&mut b, start, Input::Frame);
-    let plain = Report::plain("a".into(), Stamp { incarnation: 1, seq: 9 }, DEFINITION, HostState::Serving);
+    let plain = Report::minimal("a".into(), Stamp { incarnation: 1, seq: 9 }, CONFIG, HostState::Serving);
     let report = Report { view: Some(ViewId([2; 16])), ..plain };
-    feed(&mut b, start + heartbeat, Input::Heard(vec![Heard::by("b", Arc::new(report))]));
+    feed(
+        &mut b,
+        start + heartbeat,
+        Input::ReportsReceived(vec![ReceivedReport::for_receiver("b", Arc::new(report))]),
+    );
 
     let is_over = start + heartbeat + lease / 2 + lease;
     for now in (start + heartbeat..is_over).step_by(10) {

@@ -19,7 +19,7 @@ fn hosts(text: &str) -> BTreeMap<String, Candidate> {
 }
 
 fn owners(table: &Table) -> Vec<&str> {
-    (0..table.slices()).map(|s| table.owner(s).unwrap_or("-")).collect()
+    (0..table.slice_count()).map(|s| table.owner(s).unwrap_or("-")).collect()
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn count(table: &Table, host: &str) -> u32 {
 }
 
 fn moved_beyond(before: &Table, after: &Table, dead: &str) -> usize {
-    (0..before.slices())
+    (0..before.slice_count())
         .filter(|&s| before.owner(s) != after.owner(s) && before.owner(s) != Some(dead))
         .count()
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use onemac_core::service::{Ineligible, Mode, Service};
-use onemac_core::view::{Cluster, DefinitionId, Member};
+use onemac_core::view::{Cluster, ConfigId, Member};
 
 const SLICES: u32 = 16;
 
@@ -11,7 +11,7 @@ const SLICES: u32 = 16;
 fn cluster() -> Cluster {
     Cluster {
         name: "test".into(),
-        definition: DefinitionId([0; 16]),
+        config: ConfigId([0; 16]),
         slices: SLICES,
         hosts: ["a", "b", "c"].map(|name| (name.into(), 1)).into(),
         services: Vec::new(),
@@ -28,15 +28,15 @@ fn members(hosts: &[(&str, &str)]) -> BTreeMap<String, Member> {
             weight: if says("weightless") { 0 } else { 1 },
             eligible: !says("joining"),
             drained: set(says("drained")),
-            ill: set(says("ill")),
+            unhealthy: set(says("ill")),
             holds: set(says("holds")),
-            blind: says("blind"),
+            no_delivery: says("blind"),
         }
     };
     let member = |said: &str| {
         let mut member = member(said);
         if said.split(' ').any(|word| word == "last") {
-            member.serve_last();
+            member.set_last_resort();
         }
         member
     };
@@ -68,7 +68,7 @@ fn single(preempt: bool) -> Service {
 fn unhealthy_host_owns_no_slices() {
     let s = Service::shared("s");
     assert_eq!(shares(&s, &[("a", "ill"), ("b", ""), ("c", "")]), [("b".into(), 8), ("c".into(), 8)]);
-    assert_eq!(why(&s, &[("a", "ill"), ("b", ""), ("c", "")], "a"), Some(Ineligible::Ill));
+    assert_eq!(why(&s, &[("a", "ill"), ("b", ""), ("c", "")], "a"), Some(Ineligible::Unhealthy));
     assert_eq!(why(&s, &[("a", "ill"), ("b", ""), ("c", "")], "b"), None);
     let other = Service::shared("another");
     assert_eq!(shares(&other, &[("a", "ill"), ("b", ""), ("c", "")]).len(), 3, "the rest is as it was");
@@ -81,9 +81,9 @@ fn all_or_no_hosts_serve_when_all_are_unhealthy() {
     assert_eq!(shares(&serve, &everywhere), [("a".into(), 8), ("b".into(), 8)]);
     assert_eq!(why(&serve, &everywhere, "a"), None);
     assert_eq!(why(&serve, &everywhere, "c"), Some(Ineligible::Drained));
-    let silent = Service { ill_serve: false, ..serve };
+    let silent = Service { serve_when_all_unhealthy: false, ..serve };
     assert_eq!(shares(&silent, &everywhere), []);
-    assert_eq!(why(&silent, &everywhere, "a"), Some(Ineligible::Ill));
+    assert_eq!(why(&silent, &everywhere, "a"), Some(Ineligible::Unhealthy));
 }
 
 #[test]
@@ -132,9 +132,9 @@ fn disabled_service_has_no_owners() {
 
 #[test]
 fn delivery_failure_excludes_host_unless_all_are_affected() {
-    for s in [Service::shared("s"), Service { ill_serve: false, ..Service::shared("s") }] {
+    for s in [Service::shared("s"), Service { serve_when_all_unhealthy: false, ..Service::shared("s") }] {
         assert_eq!(shares(&s, &[("a", "blind"), ("b", ""), ("c", "")]), [("b".into(), 8), ("c".into(), 8)]);
-        assert_eq!(why(&s, &[("a", "blind"), ("b", ""), ("c", "")], "a"), Some(Ineligible::Blind));
+        assert_eq!(why(&s, &[("a", "blind"), ("b", ""), ("c", "")], "a"), Some(Ineligible::NoDelivery));
         assert_eq!(shares(&s, &[("a", "blind"), ("b", "blind"), ("c", "blind")]).len(), 3);
         assert_eq!(shares(&s, &[("a", "blind"), ("b", "drained"), ("c", "joining")]), all("a"));
     }
@@ -166,7 +166,7 @@ fn drained_leaving_or_zero_weight_hosts_serve_as_last_resort() {
     for (a, b, c, owners) in cases {
         assert_eq!(shares(&s, &[("a", a), ("b", b), ("c", c)]), owners, "{a}; {b}; {c}");
     }
-    let silent = Service { ill_serve: false, ..s };
+    let silent = Service { serve_when_all_unhealthy: false, ..s };
     assert_eq!(shares(&silent, &[("a", "drained ill last"), ("b", "ill"), ("c", "")]), all("c"));
     assert_eq!(shares(&silent, &[("a", "drained ill last"), ("b", "ill"), ("c", "ill")]), []);
     let one = [("a", "drained last"), ("b", "drained last holds"), ("c", "joining")];
@@ -182,7 +182,7 @@ fn together(mode: Mode, hosts: &[(&str, &[&str], &[&str])]) -> (Vec<u32>, Vec<u3
     let set = |names: &[&str]| names.iter().map(|name| (*name).to_string()).collect();
     let plain = members(&hosts.iter().map(|(name, ..)| (*name, "")).collect::<Vec<_>>());
     let members = plain.into_iter().zip(hosts).map(|((name, member), (_, ill, drained))| {
-        (name, Member { ill: set(ill), drained: set(drained), ..member })
+        (name, Member { unhealthy: set(ill), drained: set(drained), ..member })
     });
     let members = members.collect();
     let (one, other) = (follower.table(&cluster, &members), leader.table(&cluster, &members));

@@ -8,29 +8,29 @@ use std::mem::take;
 use std::ops::Deref;
 use std::time::Duration;
 
-use onemac_core::node::{Action, Input, LARGE, Node, Sources};
-use onemac_core::report::{Extras, HostState, More, Part, Report};
+use onemac_core::node::{Action, Input, LARGE_CLUSTER, Node, Sources};
+use onemac_core::report::{Extras, HostState, Report, ReportExtension, ServingRole};
 use onemac_core::time::Time;
 
-pub use self::requests::Asker;
+pub use self::requests::Requester;
 use self::requests::Requests;
 use crate::commands::{AdminCommand, Edit};
-use crate::definitions::Definitions;
-use crate::exchange::{Additions, Exchange, Outgoing, Run, Unicast, Via};
-use crate::for_core;
+use crate::configs::Configs;
+use crate::core_config;
+use crate::exchange::{Additions, Exchange, Outgoing, RunId, Unicast, Via};
 use crate::frames::Frames;
-use crate::health::Healths;
+use crate::health::HealthTracker;
 use crate::message::{Message, VERSION};
-use crate::operator::Decided;
+use crate::operator::OperatorOverrides;
 use crate::reachability::Reachability;
-use crate::refusal::Said;
+use crate::refusal::CommandResult;
 
 /// Minimum interval between two [`Output::Ignored`] outputs.
-const IGNORED: Duration = Duration::from_secs(60);
+const IGNORED_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// While no slices are moving, heartbeats that arrive within `1 / TOGETHER` of a heartbeat interval are read as one
 /// batch.
-const TOGETHER: u32 = 16;
+const BATCH_WINDOW_DIVISOR: u32 = 16;
 
 /// An action for the driver to execute.
 #[derive(Debug)]
@@ -44,19 +44,19 @@ pub enum Output {
     /// Send a command with the given ID to the named host.
     Command(String, u64, AdminCommand),
     /// Reply to a command.
-    Answer(Asker, Said),
+    Reply(Requester, CommandResult),
     /// Edit the config file, pass its contents to the agent ([`Agent::reload`]), and reply to the command.
-    Edit(Asker, Edit),
+    Edit(Requester, Edit),
     /// A new config has taken effect and must be applied. The value lists the services from which its services take
     /// over traffic, or is `None` if only host-local keys changed.
-    InForce(Option<Sources>),
-    /// [`Definitions::peers`] or [`Definitions::kept`] has changed.
-    Kept,
+    ConfigApplied(Option<Sources>),
+    /// [`Configs::peers`] or [`Configs::kept`] has changed.
+    SavedStateChanged,
     /// The named host has the secret but is not listed in any local config, so its reports are ignored.
     Ignored(String),
-    /// Execute an action from the core. This is never [`Action::Publish`] or [`Action::DefinitionInForce`], which have
+    /// Execute an action from the core. This is never [`Action::Publish`] or [`Action::ConfigApplied`], which have
     /// their own outputs.
-    Act(Action),
+    Action(Action),
 }
 
 /// The state machine of an agent. It dereferences to the core for read access, but all changes go through its own
@@ -68,9 +68,9 @@ pub struct Agent {
     /// State of the message exchange with other hosts.
     pub exchange: Exchange,
     /// The active and staged configs.
-    pub definitions: Definitions,
+    pub configs: Configs,
     /// Health of the services.
-    pub healths: Healths,
+    pub healths: HealthTracker,
     /// State of the router probes.
     pub reachability: Reachability,
     /// When this agent started.
@@ -86,12 +86,12 @@ pub struct Agent {
     /// The earliest time at which an ignored host may be reported again.
     ignored_due: Time,
     /// The earliest time at which the core may be notified again of hosts that are serving with a different secret.
-    apart_due: Time,
-    /// The core's inputs since the last [`Self::take_record`], if recording is enabled.
+    other_secret_due: Time,
+    /// The core's inputs since the last [`Self::take_recording`], if recording is enabled.
     record: Option<Vec<(Time, Input)>>,
     /// Whether the agent emulates release 0.1, which neither sends nor reads report extensions.
     #[cfg(feature = "mutations")]
-    is_plain: bool,
+    is_legacy: bool,
 }
 
 impl Deref for Agent {
@@ -104,17 +104,17 @@ impl Deref for Agent {
 
 impl Agent {
     /// Creates an agent that has not sent anything yet. `run` must be unique among all agents.
-    pub fn new(now: Time, node: Node, definitions: Definitions, frames: Frames, run: Run) -> Self {
-        let heartbeat = definitions.in_force().timing.heartbeat;
-        let mut exchange = Exchange::new(&definitions.me.name, run, heartbeat, now);
-        exchange.set_hosts(definitions.peers().into_values(), heartbeat);
+    pub fn new(now: Time, node: Node, configs: Configs, frames: Frames, run: RunId) -> Self {
+        let heartbeat = configs.active().timing.heartbeat;
+        let mut exchange = Exchange::new(&configs.me.name, run, heartbeat, now);
+        exchange.set_hosts(configs.peers().into_values(), heartbeat);
         Agent {
-            reachability: Reachability::new(for_core::timing(definitions.in_force())),
+            reachability: Reachability::new(core_config::timing(configs.active())),
             node,
             frames,
             exchange,
-            definitions,
-            healths: Healths::default(),
+            configs,
+            healths: HealthTracker::default(),
             started: now,
             last_agreed: now,
             lease_until: None,
@@ -122,10 +122,10 @@ impl Agent {
             unicasts: VecDeque::new(),
             outputs: VecDeque::new(),
             ignored_due: Time::default(),
-            apart_due: Time::default(),
+            other_secret_due: Time::default(),
             record: None,
             #[cfg(feature = "mutations")]
-            is_plain: false,
+            is_legacy: false,
         }
     }
 
@@ -133,57 +133,59 @@ impl Agent {
     ///
     /// If the incarnation is resumed, this restores the lease and the known service health. Otherwise it restores the
     /// operator's overrides.
-    pub fn begin(&mut self, now: Time, lease_until: Option<Time>, decided: Decided) {
-        self.tell_generation(now);
-        let ill = (self.state() != HostState::Joining).then(|| self.as_member().ill);
-        self.follow_health(now, ill.as_ref(), ill.as_ref());
+    pub fn restore(&mut self, now: Time, lease_until: Option<Time>, decided: OperatorOverrides) {
+        self.publish_generation(now);
+        let ill = (self.state() != HostState::Joining).then(|| self.as_member().unhealthy);
+        self.sync_health(now, ill.as_ref(), ill.as_ref());
         match ill {
             Some(_) => self.lease_until = lease_until,
-            None => decided.inputs(&self.definitions).into_iter().for_each(|input| self.handle(now, input)),
+            None => decided.into_inputs(&self.configs).into_iter().for_each(|input| self.handle(now, input)),
         }
     }
 
     /// Returns the operator's overrides, to be saved for a later agent during this boot.
-    pub fn decided(&self) -> Decided {
-        Decided::present(&self.node, &self.definitions)
+    pub fn overrides(&self) -> OperatorOverrides {
+        OperatorOverrides::current(&self.node, &self.configs)
     }
 
     /// Makes the agent emulate release 0.1.
     #[cfg(feature = "mutations")]
-    pub fn set_plain(&mut self) {
-        self.is_plain = true;
+    pub fn set_legacy(&mut self) {
+        self.is_legacy = true;
     }
 
     #[cfg(feature = "mutations")]
-    fn is_plain(&self) -> bool {
-        self.is_plain
+    fn is_legacy(&self) -> bool {
+        self.is_legacy
     }
 
     #[cfg(not(feature = "mutations"))]
     #[expect(clippy::unused_self, reason = "the simulator can change the answer")]
-    fn is_plain(&self) -> bool {
+    fn is_legacy(&self) -> bool {
         false
     }
 
     /// Starts or stops recording the core's inputs.
-    pub fn record(&mut self, on: bool) {
+    pub fn set_recording(&mut self, on: bool) {
         self.record = on.then(Vec::new);
     }
 
     /// Returns the core's inputs since the last call, if recording is enabled.
-    pub fn take_record(&mut self) -> Vec<(Time, Input)> {
+    pub fn take_recording(&mut self) -> Vec<(Time, Input)> {
         self.record.as_mut().map(take).unwrap_or_default()
     }
 
     /// Passes an input to the core.
     pub fn handle(&mut self, now: Time, mut input: Input) {
-        self.requests.is_awake(now);
+        self.requests.record_step(now);
         match &mut input {
-            Input::Tick if self.healths.due().is_some_and(|due| due <= now) => {
+            Input::Tick if self.healths.next_deadline().is_some_and(|due| due <= now) => {
                 self.healths.tick(now).into_iter().for_each(|input| self.handle(now, input));
             }
             // One of a service's checks may succeed while another one fails.
-            Input::Health { service, ill: ill @ None } => *ill = self.healths.why(service),
+            Input::Health { service, health_failure: ill @ None } => {
+                *ill = self.healths.unhealthy_reason(service)
+            }
             Input::Mac(mac) => self.frames.set_mac(*mac),
             _ => {}
         }
@@ -194,15 +196,15 @@ impl Agent {
     }
 
     /// Records the result of a service's health check that finished at `at`.
-    pub fn checked(&mut self, now: Time, at: Time, service: String, result: Result<(), String>) {
-        if let Some(input) = self.healths.checked(at, service, result) {
+    pub fn record_check(&mut self, now: Time, at: Time, service: String, result: Result<(), String>) {
+        if let Some(input) = self.healths.record_check_result(at, service, result) {
             self.handle(now, input);
         }
     }
 
     /// Records why this host cannot forward a service to its real servers, or `None` if it can.
-    pub fn forwards(&mut self, now: Time, service: String, ill: Option<String>) {
-        if let Some(input) = self.healths.forwards(service, ill) {
+    pub fn set_forwarding_failure(&mut self, now: Time, service: String, ill: Option<String>) {
+        if let Some(input) = self.healths.set_forwarding_error(service, ill) {
             self.handle(now, input);
         }
     }
@@ -215,22 +217,22 @@ impl Agent {
             self.unicasts.extend(received.unicasts);
             let Some(message) = received.message else { continue };
             let host = message.host();
-            let is_member = self.definitions.knows(host);
+            let is_member = self.configs.is_known_host(host);
             // The first digest is that of the cluster name.
             let is_ours = |(more, _): &Additions| {
-                is_member || more.keys.first() == self.definitions.named().keys.first()
+                is_member || more.keys.first() == self.configs.active_with_digests().keys.first()
             };
-            if let Some((more, extras)) = received.more.filter(is_ours).filter(|_| !self.is_plain()) {
-                self.handle(now, Input::More { host: host.into(), more });
+            if let Some((more, extras)) = received.additions.filter(is_ours).filter(|_| !self.is_legacy()) {
+                self.handle(now, Input::ReportExtension { host: host.into(), more });
                 if extras != self.extras_of(host) {
                     self.handle(now, Input::Extras { host: host.into(), extras });
                 }
             }
             // Accept a host that no local config lists if it supports a later protocol version, because its config may
             // be newer.
-            if !is_member && self.node.speaks(host) <= VERSION {
+            if !is_member && self.node.protocol_version(host) <= VERSION {
                 if now >= self.ignored_due {
-                    self.ignored_due = now + IGNORED;
+                    self.ignored_due = now + IGNORED_REPORT_INTERVAL;
                     self.outputs.push_back(Output::Ignored(host.into()));
                 }
                 continue;
@@ -241,21 +243,25 @@ impl Agent {
             }
         }
         if !reports.is_empty() {
-            self.handle(now, Input::Heard(reports));
+            self.handle(now, Input::ReportsReceived(reports));
         }
     }
 
     /// Returns when to pass in [`Input::Tick`] if no other input arrives first.
     pub fn next_deadline(&self) -> Time {
-        self.healths.due().into_iter().chain(self.requests.due()).fold(self.node.next_deadline(), Time::min)
+        self.healths
+            .next_deadline()
+            .into_iter()
+            .chain(self.requests.due())
+            .fold(self.node.next_deadline(), Time::min)
     }
 
     /// Returns how long to wait after reading a frame, so that further frames can be read as a batch.
-    pub fn pause(&self) -> Duration {
-        let definition = self.definitions.in_force();
+    pub fn batch_delay(&self) -> Duration {
+        let config = self.configs.active();
         // With many hosts, running a step for each frame would take longer than the delay.
-        if definition.hosts.len() > LARGE || self.is_settled() {
-            definition.timing.heartbeat / TOGETHER
+        if config.hosts.len() > LARGE_CLUSTER || self.is_settled() {
+            config.timing.heartbeat / BATCH_WINDOW_DIVISOR
         } else {
             Duration::ZERO
         }
@@ -264,7 +270,7 @@ impl Agent {
     /// Returns the next action to execute, or `None` if there are no more.
     pub fn poll(&mut self, now: Time) -> Option<Output> {
         self.next(now).or_else(|| {
-            self.settle(now);
+            self.finish_step(now);
             self.next(now)
         })
     }
@@ -276,92 +282,102 @@ impl Agent {
         let Some(action) = self.node.poll_action() else { return self.outputs.pop_front() };
         match action {
             Action::Publish { report, to } => {
-                let more = self.more();
+                let more = self.additions();
                 let outgoing = self.exchange.send(now, (&report, &more), &to);
                 return Some(outgoing.map_or(Output::TooLarge, |outgoing| Output::Report(report, outgoing)));
             }
-            Action::DefinitionInForce(staged) => {
-                self.definitions.change(&self.node);
-                self.tell_generation(now);
-                self.follow_peers();
+            Action::ConfigApplied(staged) => {
+                self.configs.activate_staged(&self.node);
+                self.publish_generation(now);
+                self.sync_peers();
                 // Services that are already being served count as healthy until their checks fail.
                 let none = (self.state() != HostState::Joining).then(BTreeSet::new);
-                self.follow_health(now, None, none.as_ref());
-                return Some(Output::InForce(Some(staged.sources)));
+                self.sync_health(now, None, none.as_ref());
+                return Some(Output::ConfigApplied(Some(staged.sources)));
             }
             Action::Apply(ref change) => self.lease_until = change.lease_until,
             Action::Renew { lease_until } => self.lease_until = Some(lease_until),
             _ => {}
         }
-        Some(Output::Act(action))
+        Some(Output::Action(action))
     }
 
     /// Runs the follow-up work at the end of a step.
-    fn settle(&mut self, now: Time) {
+    fn finish_step(&mut self, now: Time) {
         if self.agreed() {
             self.last_agreed = now;
         }
         // Check only once per heartbeat, because anyone can send such frames.
-        let apart = if now >= self.apart_due { self.frames.serve_apart() } else { BTreeMap::new() };
+        let apart = if now >= self.other_secret_due {
+            self.frames.take_other_secret_hosts()
+        } else {
+            BTreeMap::new()
+        };
         for (host, part) in apart {
             // If two hosts with different secrets are about to serve, the first by name takes precedence.
-            let is_ahead = part == Part::Serves || host < self.definitions.me.name;
-            if is_ahead && self.definitions.in_force().host(&host).is_some() {
-                self.apart_due = now + self.definitions.in_force().timing.heartbeat;
-                self.handle(now, Input::ServesApart { host });
+            let is_ahead = part == ServingRole::Serving || host < self.configs.me.name;
+            if is_ahead && self.configs.active().host(&host).is_some() {
+                self.other_secret_due = now + self.configs.active().timing.heartbeat;
+                self.handle(now, Input::ServingWithOtherSecret { host });
             }
         }
         // An agent that has just started has received no messages yet.
-        let listening = for_core::timing(self.definitions.in_force()).expiry() * 2;
-        if now.since(self.started) >= listening && self.definitions.forget_gone(&self.node) {
-            self.follow_peers();
-            self.outputs.push_back(Output::Kept);
+        let listening = core_config::timing(self.configs.active()).expiry() * 2;
+        if now.since(self.started) >= listening && self.configs.prune_down_hosts(&self.node) {
+            self.sync_peers();
+            self.outputs.push_back(Output::SavedStateChanged);
         }
-        if let Some(input) = self.definitions.settle_name(now, &self.node) {
+        if let Some(input) = self.configs.reconcile_id(now, &self.node) {
             self.handle(now, input);
         }
-        if self.definitions.adopt_generation(&self.node) {
-            self.tell_generation(now);
-            self.outputs.push_back(Output::Kept);
+        if self.configs.adopt_generation(&self.node) {
+            self.publish_generation(now);
+            self.outputs.push_back(Output::SavedStateChanged);
         }
         self.healths.end_damping(now, &self.node).into_iter().for_each(|input| self.handle(now, input));
-        let returns = self.healths.follow_returns(now, &self.node, self.definitions.in_force());
+        let returns = self.healths.update_preempt_delays(now, &self.node, self.configs.active());
         returns.into_iter().for_each(|input| self.handle(now, input));
         self.send_commands(now);
     }
 
-    fn tell_generation(&mut self, now: Time) {
-        let extras = Extras { generation: self.definitions.generation(), ..Extras::default() };
-        self.handle(now, Input::Extras { host: self.definitions.me.name.clone(), extras });
+    fn publish_generation(&mut self, now: Time) {
+        let extras = Extras { generation: self.configs.generation(), ..Extras::default() };
+        self.handle(now, Input::Extras { host: self.configs.me.name.clone(), extras });
     }
 
-    fn follow_peers(&mut self) {
-        let heartbeat = self.definitions.in_force().timing.heartbeat;
-        self.exchange.set_hosts(self.definitions.peers().into_values(), heartbeat);
+    fn sync_peers(&mut self) {
+        let heartbeat = self.configs.active().timing.heartbeat;
+        self.exchange.set_hosts(self.configs.peers().into_values(), heartbeat);
     }
 
     /// Starts tracking the health of the services in the active config. Each set contains the services known to be
     /// unhealthy, or is `None` if no service has been checked yet.
-    fn follow_health(
+    fn sync_health(
         &mut self,
         now: Time,
         forwarded: Option<&BTreeSet<String>>,
         checked: Option<&BTreeSet<String>>,
     ) {
-        let mut inputs = self.healths.follow_forwarded(self.definitions.in_force(), forwarded);
-        inputs.extend(self.healths.follow_checks(now, self.definitions.in_force(), checked));
+        let mut inputs = self.healths.sync_forwarded_services(self.configs.active(), forwarded);
+        inputs.extend(self.healths.sync_checks(now, self.configs.active(), checked));
         inputs.into_iter().for_each(|input| self.handle(now, input));
     }
 
     /// Returns the extension fields for this host's reports.
-    fn more(&self) -> Additions {
-        if self.is_plain() {
+    fn additions(&self) -> Additions {
+        if self.is_legacy() {
             return Additions::default();
         }
         let extras = Extras {
-            generation: self.definitions.generation(),
+            generation: self.configs.generation(),
             self_check_failed: self.reachability.has_failed(),
         };
-        (More { keys: self.definitions.named().keys.clone(), ..self.node.more() }, extras)
+        (
+            ReportExtension {
+                keys: self.configs.active_with_digests().keys.clone(),
+                ..self.node.report_extension()
+            },
+            extras,
+        )
     }
 }

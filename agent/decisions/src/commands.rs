@@ -11,8 +11,8 @@ use onemac_core::service::Ineligible;
 use onemac_core::time::Time;
 use serde::{Deserialize, Serialize};
 
-use crate::definitions::Definitions;
-use crate::for_core::{self, host_named, no_host};
+use crate::configs::Configs;
+use crate::core_config::{self, find_host, unknown_host_message};
 use crate::refusal::Refusal;
 
 /// An operator command for one host.
@@ -38,14 +38,17 @@ pub enum AdminCommand {
     /// Replace the config file with this text and reload it.
     Apply {
         /// The contents of the config file.
-        definition: String,
+        #[serde(rename = "definition")]
+        config: String,
         /// Whether to accept a config under which no host would serve.
         force: bool,
     },
     /// Restore and reload the previous config file if the current one contains this text.
-    TakeBack {
+    #[serde(rename = "takeback")]
+    Rollback {
         /// The contents of the config file to roll back.
-        definition: String,
+        #[serde(rename = "definition")]
+        config: String,
     },
 }
 
@@ -56,7 +59,7 @@ impl fmt::Display for AdminCommand {
             AdminCommand::Resume { service } => ("resume", service),
             AdminCommand::Weight { weight } => return write!(f, "weight {weight}"),
             AdminCommand::Apply { .. } => return f.write_str("apply a configuration"),
-            AdminCommand::TakeBack { .. } => return f.write_str("roll back a configuration"),
+            AdminCommand::Rollback { .. } => return f.write_str("roll back a configuration"),
         };
         match service {
             Some(service) => write!(f, "{what} --service {service}"),
@@ -72,7 +75,7 @@ pub enum Edit {
     /// Replace the file with this text unless it already matches, and keep the previous file as a backup.
     Replace(String),
     /// Restore the previous file if the current one contains this text.
-    TakeBack(String),
+    Rollback(String),
 }
 
 /// The effect of a command on this host.
@@ -85,21 +88,21 @@ pub(crate) enum Effect {
 /// Returns the host that should execute a command, or the reason why none can. `wanted` is the host that the operator
 /// named.
 pub(crate) fn target(
-    definitions: &Definitions,
+    configs: &Configs,
     node: &Node,
     wanted: Option<&str>,
     command: &AdminCommand,
 ) -> Result<String, Refusal> {
-    let (me, definition) = (definitions.me.name.as_str(), definitions.in_force());
-    let unknown = |name| Refusal::Usage(no_host(definition, &format!("`{name}`")));
+    let (me, config) = (configs.me.name.as_str(), configs.active());
+    let unknown = |name| Refusal::Usage(unknown_host_message(config, &format!("`{name}`")));
     let host = match wanted {
         None => me,
         // A removed host can still be sent a config that adds it back.
-        Some(name) if definitions.knows(name) => name,
-        Some(name) => &host_named(definition, name).ok_or_else(|| unknown(name))?.name,
+        Some(name) if configs.is_known_host(name) => name,
+        Some(name) => &find_host(config, name).ok_or_else(|| unknown(name))?.name,
     };
-    check_service(definitions, command).map_err(Refusal::Usage)?;
-    if host != me && !node.hears(host) {
+    check_service(configs, command).map_err(Refusal::Usage)?;
+    if host != me && !node.is_peer_alive(host) {
         return Err(Refusal::Failed(format!(
             "cannot send the command to {host} because it is down or unreachable; other hosts are serving its clients"
         )));
@@ -107,10 +110,10 @@ pub(crate) fn target(
     Ok(host.into())
 }
 
-fn check_service(definitions: &Definitions, command: &AdminCommand) -> Result<(), String> {
+fn check_service(configs: &Configs, command: &AdminCommand) -> Result<(), String> {
     match command {
         AdminCommand::Drain { service: Some(name) } | AdminCommand::Resume { service: Some(name) } => {
-            for_core::check_service(definitions.in_force(), name)
+            core_config::check_service(configs.active(), name)
         }
         _ => Ok(()),
     }
@@ -118,27 +121,27 @@ fn check_service(definitions: &Definitions, command: &AdminCommand) -> Result<()
 
 /// Returns the effect of a command on this host, or the reason for rejecting it. `is_own` is true if the command came
 /// from the local operator.
-pub(crate) fn carry_out(
-    definitions: &mut Definitions,
+pub(crate) fn execute(
+    configs: &mut Configs,
     node: &Node,
     now: Time,
     command: AdminCommand,
     is_own: bool,
 ) -> Result<Effect, String> {
-    check_service(definitions, &command)?;
-    let me = definitions.me.name.clone();
+    check_service(configs, &command)?;
+    let me = configs.me.name.clone();
     let of = |service: &Option<String>| service.clone().unwrap_or_else(|| "all services".into());
     Ok(match command {
         AdminCommand::Drain { service } => {
             let name = service.as_deref();
-            let nobodys = another_serves(definitions, node, now, name)?;
-            let along = goes_along(definitions, name) + &leaves_sessions(definitions, name);
+            let nobodys = ensure_other_host_serves(configs, node, now, name)?;
+            let along = describe_linked_services(configs, name) + &describe_broken_sessions(configs, name);
             let said =
                 format!("{me} is drained ({}) and accepts no new connections{nobodys}{along}", of(&service));
             Effect::Core(Input::Drain { service }, said)
         }
         AdminCommand::Resume { service } => {
-            definitions.ensure_member()?;
+            configs.ensure_member()?;
             let weightless = match node.as_member().weight {
                 0 => {
                     format!("; it still gets no clients because its weight is 0 (run `onemac weight {me} 1`)")
@@ -153,24 +156,27 @@ pub(crate) fn carry_out(
         }
         AdminCommand::Weight { weight } => {
             let cost = match weight {
-                0 => another_serves(definitions, node, now, None)? + &leaves_sessions(definitions, None),
+                0 => {
+                    ensure_other_host_serves(configs, node, now, None)?
+                        + &describe_broken_sessions(configs, None)
+                }
                 _ => String::new(),
             };
             Effect::Core(Input::Weight(weight), format!("{me} now has weight {weight}{cost}"))
         }
-        AdminCommand::Apply { definition, force } => {
-            definitions.admit_text(node, &definition, force, is_own)?;
-            Effect::Edit(Edit::Replace(definition))
+        AdminCommand::Apply { config, force } => {
+            configs.admit_text(node, &config, force, is_own)?;
+            Effect::Edit(Edit::Replace(config))
         }
-        AdminCommand::TakeBack { definition } => Effect::Edit(Edit::TakeBack(definition)),
+        AdminCommand::Rollback { config } => Effect::Edit(Edit::Rollback(config)),
     })
 }
 
 /// Describes the linked services that move off the host together with a drained service.
-fn goes_along(definitions: &Definitions, service: Option<&str>) -> String {
-    let cluster = definitions.start().cluster;
+fn describe_linked_services(configs: &Configs, service: Option<&str>) -> String {
+    let cluster = configs.start_params().cluster;
     let service = service.and_then(|name| cluster.service(name));
-    let companions = service.into_iter().flat_map(|service| cluster.companions(service));
+    let companions = service.into_iter().flat_map(|service| cluster.linked_services(service));
     let names: Vec<&str> = companions.map(|companion| companion.name.as_str()).collect();
     if names.is_empty() {
         String::new()
@@ -180,31 +186,31 @@ fn goes_along(definitions: &Definitions, service: Option<&str>) -> String {
 }
 
 /// UDP ports of session-based protocols: QUIC, IPsec, OpenVPN and SIP.
-const SESSIONS: [u16; 5] = [443, 500, 1194, 4500, 5060];
+const UDP_SESSION_PORTS: [u16; 5] = [443, 500, 1194, 4500, 5060];
 /// TCP ports of protocols whose sessions open additional connections: FTP (with and without TLS) and PostgreSQL.
-const FURTHER_CONNECTIONS: [u16; 3] = [21, 990, 5432];
+const MULTI_CONNECTION_PORTS: [u16; 3] = [21, 990, 5432];
 
 /// Describes the sessions that draining or setting weight 0 will break. Their state stays on this host, while their
 /// datagrams or new connections go to another one.
-fn leaves_sessions(definitions: &Definitions, service: Option<&str>) -> String {
+fn describe_broken_sessions(configs: &Configs, service: Option<&str>) -> String {
     let names = |protocol, ports: &[u16], is_safe: fn(&Service) -> bool| {
         let breaks = |s: &&Service| {
-            let has = |port: &u16| !s.takes_all() && s.ports.iter().any(|range| range.has(*port));
+            let has =
+                |port: &u16| !s.matches_all_traffic() && s.ports.iter().any(|range| range.contains(*port));
             s.backends.is_none() && !is_safe(s) && s.protocols.contains(&protocol) && ports.iter().any(has)
         };
-        let drained =
-            definitions.in_force().services.iter().filter(|s| service.is_none_or(|name| name == s.name));
+        let drained = configs.active().services.iter().filter(|s| service.is_none_or(|name| name == s.name));
         let names: Vec<&str> = drained.filter(breaks).map(|service| service.name.as_str()).collect();
         (!names.is_empty()).then(|| names.join(", "))
     };
-    let me = &definitions.me.name;
-    let by_udp = names(Protocol::Udp, &SESSIONS, |s| s.track == Track::Sessions).map(|names| {
+    let me = &configs.me.name;
+    let by_udp = names(Protocol::Udp, &UDP_SESSION_PORTS, |s| s.track == Track::Sessions).map(|names| {
         format!(
             "; UDP sessions ({names}) are kept only with `track: sessions`, so restart the server on {me} to make its \
              clients reconnect immediately"
         )
     });
-    let by_tcp = names(Protocol::Tcp, &FURTHER_CONNECTIONS, |s| s.cut_connections).map(|names| {
+    let by_tcp = names(Protocol::Tcp, &MULTI_CONNECTION_PORTS, |s| s.cut_connections).map(|names| {
         format!(
             "; related connections of open sessions ({names}), such as passive FTP transfers or query cancellations, now \
              go to another host, so those clients must reconnect"
@@ -217,16 +223,16 @@ fn leaves_sessions(definitions: &Definitions, service: Option<&str>) -> String {
 ///
 /// Draining all services is allowed even if the config assigns some of them only to this host. The returned text lists
 /// those services.
-fn another_serves(
-    definitions: &Definitions,
+fn ensure_other_host_serves(
+    configs: &Configs,
     node: &Node,
     now: Time,
     service: Option<&str>,
 ) -> Result<String, String> {
-    let (status, me) = (node.status(now), &definitions.me.name);
+    let (status, me) = (node.status(now), &configs.me.name);
     let mut alone = Vec::new();
     let wanted =
-        service.map_or_else(|| for_core::services(definitions.in_force()), |name| vec![name.to_owned()]);
+        service.map_or_else(|| core_config::services(configs.active()), |name| vec![name.to_owned()]);
     for name in wanted {
         let may = |h: &HostStatus| match h.ineligible.get(&name) {
             Some(Ineligible::NotListed | Ineligible::Off) => false,
@@ -240,8 +246,8 @@ fn another_serves(
             alone.push(name);
             continue;
         }
-        let is_well = |h: &HostStatus| !h.report.blind && !h.report.ill.contains_key(&name);
-        let serves = |h: &HostStatus| h.report.state.serves() && !h.report.drained.contains(&name);
+        let is_well = |h: &HostStatus| !h.report.no_delivery && !h.report.health_failures.contains_key(&name);
+        let serves = |h: &HostStatus| h.report.state.is_serving() && !h.report.drained.contains(&name);
         let would = |h: &&&HostStatus| h.name != *me && h.alive && h.report.weight > 0 && serves(h);
         let others: Vec<&HostStatus> = able.iter().filter(would).copied().collect();
         if others.is_empty() {

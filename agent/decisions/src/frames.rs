@@ -10,7 +10,7 @@ mod authenticator;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use onemac_core::report::{Part, Stamp};
+use onemac_core::report::{ServingRole, Stamp};
 use onemac_core::time::Time;
 
 pub use self::authenticator::{ETHERTYPE, Key, Mac, is_authentic, mac};
@@ -19,12 +19,12 @@ use crate::exchange;
 use crate::message::Header;
 
 /// Maximum number of tracked senders, which is more than a config can have hosts. Adding one requires the secret.
-const SENDERS: usize = 1024;
+const MAX_SENDERS: usize = 1024;
 
 /// How long a host that has sent frames with this cluster's mark is expected to keep doing so, unless its machine is
 /// downgraded to release 0.1. During this time, unmarked frames sent in its name by another machine are attributed to
 /// another cluster.
-const MARKED: Duration = Duration::from_secs(10);
+const MARK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builds and parses the frames of one host.
 pub struct Frames {
@@ -56,20 +56,20 @@ impl Frames {
 
     /// Returns the new messages for this cluster in a batch of frames.
     pub fn read<'a>(&mut self, now: Time, frames: &'a [impl AsRef<[u8]>]) -> Vec<&'a [u8]> {
-        let mut messages = newest_of(now, frames, &self.authenticator, &mut self.senders);
-        messages.retain(|message| self.newest.is_behind(message));
+        let mut messages = latest_messages(now, frames, &self.authenticator, &mut self.senders);
+        messages.retain(|message| self.newest.accept_if_new(message));
         messages
     }
 
     /// Returns the hosts that, since the last call, have claimed to be serving or about to serve with a different
     /// secret. These frames are unauthenticated, so anyone could have sent them.
-    pub(crate) fn serve_apart(&mut self) -> BTreeMap<String, Part> {
-        std::mem::take(&mut self.senders.apart)
+    pub(crate) fn take_other_secret_hosts(&mut self) -> BTreeMap<String, ServingRole> {
+        std::mem::take(&mut self.senders.other_secret)
     }
 
     /// Returns whether frames from another cluster that uses our secret have arrived since the last call.
-    pub fn is_copied(&mut self) -> bool {
-        !std::mem::take(&mut self.senders.elsewhere).is_empty()
+    pub fn take_secret_reuse_detected(&mut self) -> bool {
+        !std::mem::take(&mut self.senders.other_cluster).is_empty()
     }
 }
 
@@ -77,7 +77,7 @@ impl Frames {
 ///
 /// Only the latest heartbeat of each host is kept, so that a host that has fallen behind can catch up. Anyone can
 /// replay an old heartbeat, so one that arrives later does not hide a newer one.
-fn newest_of<'a>(
+fn latest_messages<'a>(
     now: Time,
     frames: &'a [impl AsRef<[u8]>],
     authenticator: &FrameAuthenticator,
@@ -92,7 +92,7 @@ fn newest_of<'a>(
         if beats.is_some_and(|(host, stamp)| latest.get(host).is_some_and(|latest| stamp <= *latest)) {
             continue;
         }
-        if let Some(message) = senders.ours(now, frame, authenticator) {
+        if let Some(message) = senders.accept_frame(now, frame, authenticator) {
             latest.extend(beats);
             messages.push(message);
         }
@@ -107,21 +107,21 @@ struct Senders {
     /// Time and source MAC address of each host's last frame with our mark.
     marked: BTreeMap<String, (Time, [u8; 6])>,
     /// Hosts that claim to be serving with a different secret.
-    apart: BTreeMap<String, Part>,
+    other_secret: BTreeMap<String, ServingRole>,
     /// Hosts that use our secret but belong to another cluster.
-    elsewhere: BTreeSet<String>,
+    other_cluster: BTreeSet<String>,
 }
 
 impl Senders {
     /// Returns the message in a frame if the frame belongs to this cluster.
-    fn ours<'a>(
+    fn accept_frame<'a>(
         &mut self,
         now: Time,
         frame: &'a [u8],
         authenticator: &FrameAuthenticator,
     ) -> Option<&'a [u8]> {
         let note = |list: &mut BTreeSet<String>, host: Option<&str>| {
-            if list.len() < SENDERS {
+            if list.len() < MAX_SENDERS {
                 list.extend(host.map(str::to_owned));
             }
         };
@@ -132,7 +132,7 @@ impl Senders {
                 match self.marked.get_mut(host(content)?) {
                     Some(marked) => *marked = last,
                     None => {
-                        if self.marked.len() >= SENDERS {
+                        if self.marked.len() >= MAX_SENDERS {
                             self.marked.clear();
                         }
                         self.marked.insert(host(content)?.to_owned(), last);
@@ -142,16 +142,16 @@ impl Senders {
             }
             Verified::Unmarked(content) => {
                 let is_other =
-                    |(at, from): &(Time, [u8; 6])| now.since(*at) < MARKED && *from != source(frame);
+                    |(at, from): &(Time, [u8; 6])| now.since(*at) < MARK_TIMEOUT && *from != source(frame);
                 let marks = |host| self.marked.get(host).is_some_and(is_other);
                 if !host(content).is_some_and(marks) {
                     return Some(content);
                 }
-                note(&mut self.elsewhere, host(content));
+                note(&mut self.other_cluster, host(content));
             }
-            Verified::Elsewhere(content) => note(&mut self.elsewhere, host(content)),
-            Verified::Forged if self.apart.len() < SENDERS => {
-                self.apart.extend(serving(frame).map(|(host, part)| (host.to_owned(), part)));
+            Verified::OtherCluster(content) => note(&mut self.other_cluster, host(content)),
+            Verified::Forged if self.other_secret.len() < MAX_SENDERS => {
+                self.other_secret.extend(serving(frame).map(|(host, part)| (host.to_owned(), part)));
             }
             Verified::Forged => {}
         }
@@ -165,9 +165,9 @@ fn source(frame: &[u8]) -> [u8; 6] {
 }
 
 /// Returns the sender of a frame and its role, if it claims to be serving or about to serve.
-fn serving(frame: &[u8]) -> Option<(&str, Part)> {
+fn serving(frame: &[u8]) -> Option<(&str, ServingRole)> {
     let (header, _) = Header::read(content(frame)?)?;
-    (header.part != Part::None).then_some((header.host, header.part))
+    (header.part != ServingRole::None).then_some((header.host, header.part))
 }
 
 /// The latest heartbeat of each host. Heartbeats from an earlier incarnation are still let through, because they mean
@@ -178,16 +178,16 @@ struct Newest(BTreeMap<String, Stamp>);
 impl Newest {
     /// Returns whether a message is newer than the latest heartbeat or is a fragment that belongs to it. A fragment may
     /// arrive before its heartbeat.
-    fn is_behind(&mut self, message: &[u8]) -> bool {
+    fn accept_if_new(&mut self, message: &[u8]) -> bool {
         let Some((host, stamp, kind)) = exchange::origin(message) else { return false };
-        let is_piece = kind == Some(exchange::PIECE);
+        let is_piece = kind == Some(exchange::FRAGMENT);
         match self.0.get_mut(host) {
             Some(newest) if stamp.incarnation < newest.incarnation => {}
             newest if is_piece => return newest.is_none_or(|newest| *newest <= stamp),
             Some(newest) if *newest < stamp => *newest = stamp,
             Some(_) => return false,
             None => {
-                if self.0.len() >= SENDERS {
+                if self.0.len() >= MAX_SENDERS {
                     self.0.clear();
                 }
                 self.0.insert(host.to_owned(), stamp);
@@ -201,7 +201,7 @@ impl Newest {
 mod tests {
     use super::*;
     use crate::message::VERSION;
-    use onemac_testkit::damage::{self, Samples};
+    use onemac_testkit::fuzz::{self, Samples};
 
     fn key(n: u8) -> Key {
         [n; 32]
@@ -222,8 +222,8 @@ mod tests {
                 .map(|(host, part)| (host.to_owned(), part))
         };
         assert_eq!(
-            [Part::None, Part::Candidate, Part::Serves].map(says),
-            [None, Some(("h1".into(), Part::Candidate)), Some(("h1".into(), Part::Serves))]
+            [ServingRole::None, ServingRole::Candidate, ServingRole::Serving].map(says),
+            [None, Some(("h1".into(), ServingRole::Candidate)), Some(("h1".into(), ServingRole::Serving))]
         );
     }
 
@@ -231,17 +231,17 @@ mod tests {
     fn drops_duplicate_and_stale_messages() {
         let message = |seq: u64, kind: u8| {
             let stamp = Stamp { incarnation: 7, seq };
-            let mut message = Header { version: VERSION, part: Part::None, stamp, host: "h1" }.write();
+            let mut message = Header { version: VERSION, part: ServingRole::None, stamp, host: "h1" }.write();
             message.push(kind);
             message
         };
         let mut newest = Newest::default();
         let heard = [(1, 0), (1, 0), (1, 2), (1, 2), (3, 1), (2, 1), (2, 2), (3, 2), (1, 0), (4, 0)];
-        let news = heard.map(|(seq, kind)| newest.is_behind(&message(seq, kind)));
+        let news = heard.map(|(seq, kind)| newest.accept_if_new(&message(seq, kind)));
         assert_eq!(news, [true, false, true, true, true, false, false, true, false, true]);
-        assert!(!newest.is_behind(b"message"));
+        assert!(!newest.accept_if_new(b"message"));
         assert!(
-            newest.is_behind(&message(5, 2)) && newest.is_behind(&message(5, 0)),
+            newest.accept_if_new(&message(5, 2)) && newest.accept_if_new(&message(5, 0)),
             "a piece has overtaken"
         );
     }
@@ -250,7 +250,7 @@ mod tests {
     fn batch_keeps_latest_authentic_heartbeat_per_host() {
         let message = |host: &str, seq: u64, kind: u8| {
             let stamp = Stamp { incarnation: 7, seq };
-            let mut message = Header { version: VERSION, part: Part::None, stamp, host }.write();
+            let mut message = Header { version: VERSION, part: ServingRole::None, stamp, host }.write();
             message.push(kind);
             message
         };
@@ -273,7 +273,7 @@ mod tests {
     fn drops_frames_from_other_cluster_with_same_host_name() {
         let message = |seq| {
             let stamp = Stamp { incarnation: 7, seq };
-            Header { version: VERSION, part: Part::Serves, stamp, host: "h1" }.write()
+            Header { version: VERSION, part: ServingRole::Serving, stamp, host: "h1" }.write()
         };
         let copy = FrameAuthenticator::new("test", &[key(1)], [2, 0, 0, 0, 0, 9]);
         let (ours, mut senders) = (authenticator(), Senders::default());
@@ -283,31 +283,31 @@ mod tests {
             frame
         };
         let at = |ms: u64| Time::from_millis(1000 + ms);
-        let mut is_ours = |ms, frame: &[u8]| senders.ours(at(ms), frame, &ours).is_some();
+        let mut is_ours = |ms, frame: &[u8]| senders.accept_frame(at(ms), frame, &ours).is_some();
         assert!(is_ours(0, &without_mark(&copy, 1)), "a host of release 0.1");
         assert!(!is_ours(0, &copy.sign(&message(2))[0]));
         assert!(is_ours(10, &ours.sign(&message(3))[0]));
         assert!(!is_ours(200, &without_mark(&copy, 4)));
         assert!(is_ours(300, &without_mark(&ours, 5)), "the machine has returned to release 0.1");
         assert!(is_ours(10_010, &without_mark(&copy, 6)), "another machine has taken its place");
-        assert_eq!(senders.elsewhere, ["h1".to_owned()].into());
-        assert!(senders.apart.is_empty());
+        assert_eq!(senders.other_cluster, ["h1".to_owned()].into());
+        assert!(senders.other_secret.is_empty());
     }
 
     /// Tests frames corrupted by a host that knows the secret. Frames from other senders fail authentication.
     #[test]
     fn corrupted_frames_do_not_panic() {
         let stamp = Stamp { incarnation: 7, seq: 3 };
-        let mut message = Header { version: VERSION, part: Part::Serves, stamp, host: "h1" }.write();
+        let mut message = Header { version: VERSION, part: ServingRole::Serving, stamp, host: "h1" }.write();
         message.extend([1, 2, 3]);
         let ours = authenticator();
-        damage::hand("frames", &Samples::of(ours.sign(&message)), |frame| {
+        fuzz::fuzz_bytes("frames", &Samples::new(ours.sign(&message)), |frame| {
             let _ = (ours.verify(frame), serving(frame));
         });
         let mut newest = Newest::default();
-        damage::hand("messages in frames", &Samples::of([message]), |message| {
-            let _ = newest.is_behind(message);
+        fuzz::fuzz_bytes("messages in frames", &Samples::new([message]), |message| {
+            let _ = newest.accept_if_new(message);
         });
-        assert!(newest.0.len() <= SENDERS);
+        assert!(newest.0.len() <= MAX_SENDERS);
     }
 }

@@ -2,16 +2,16 @@
 //! produces messages and actions.
 //!
 //! [`agent::Agent`] combines the core (`onemac-core`, which decides slice ownership) with [`frames`], the [`exchange`]
-//! of messages between hosts, operator [`commands`], configuration handling ([`definitions`]), the [`health`] of
+//! of messages between hosts, operator [`commands`], configuration handling ([`configs`]), the [`health`] of
 //! services and the [`reachability`] of the router. The binary and the simulator drive it in the same way: pass in the
 //! events, call [`agent::Agent::poll`] until there is nothing left to do, then sleep until the next deadline.
 #![forbid(unsafe_code)]
 
 pub mod agent;
 pub mod commands;
-pub mod definitions;
+pub mod configs;
+pub mod core_config;
 pub mod exchange;
-pub mod for_core;
 pub mod frames;
 pub mod health;
 pub mod message;

@@ -1,31 +1,31 @@
 //! Size limits for messages between hosts, and the header that every protocol version can parse.
 
 use onemac_core::node::Input;
-use onemac_core::report::{Heard, Part, Stamp};
+use onemac_core::report::{ReceivedReport, ServingRole, Stamp};
 
 /// Version of the protocol between hosts. Every host in a cluster must be able to read it, and hosts with different
 /// versions never serve at the same time.
 ///
-/// Hosts with this version skip extensions that were added later, up to [`onemac_core::report::SPEAKS`] (see
-/// [`onemac_core::report::More`]), so they can serve alongside each other.
+/// Hosts with this version skip extensions that were added later, up to [`onemac_core::report::PROTOCOL_VERSION`] (see
+/// [`onemac_core::report::ReportExtension`]), so they can serve alongside each other.
 pub const VERSION: u8 = 7;
 
 /// Maximum size of a message body, in bytes. This exceeds the largest report for the largest possible configuration,
 /// which lists the relayed slices of 64 services for each of 255 hosts, all with long names.
-pub const BODY_MAX: usize = 5 << 18;
+pub const MAX_BODY_LEN: usize = 5 << 18;
 
 /// Length of the authentication header that precedes each datagram, in bytes.
-pub const AUTHENTICATION: usize = 41;
+pub const AUTH_HEADER_LEN: usize = 41;
 
 /// Maximum payload of a frame or datagram, in bytes. This is the minimum IPv6 MTU of 1280 (RFC 8200, section 5) minus
 /// the IPv6, UDP and authentication headers.
-pub const CONTENT_MAX: usize = 1280 - 40 - 8 - AUTHENTICATION;
+pub const MAX_PAYLOAD_LEN: usize = 1280 - 40 - 8 - AUTH_HEADER_LEN;
 
 /// A decoded message to be passed to the core.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
     /// A report.
-    Report(Heard),
+    Report(ReceivedReport),
     /// A report in a different protocol version, of which only the header can be parsed.
     OtherVersion {
         /// Sender of the report.
@@ -33,7 +33,7 @@ pub enum Message {
         /// Incarnation and sequence number of the report.
         stamp: Stamp,
         /// The sender's role in the cluster.
-        part: Part,
+        part: ServingRole,
         /// Whether the sender's version is newer than ours.
         newer: bool,
     },
@@ -51,7 +51,7 @@ impl Message {
     /// Converts the message into an input for the core.
     pub fn into_input(self) -> Input {
         match self {
-            Message::Report(heard) => Input::Heard(vec![heard]),
+            Message::Report(heard) => Input::ReportsReceived(vec![heard]),
             Message::OtherVersion { host, stamp, part, newer } => {
                 Input::OtherVersion { host, stamp, part, newer }
             }
@@ -73,7 +73,7 @@ pub struct Header<'a> {
     /// Protocol version.
     pub version: u8,
     /// The host's role in the cluster.
-    pub part: Part,
+    pub part: ServingRole,
     /// The host's incarnation and the report's sequence number.
     pub stamp: Stamp,
     /// Name of the host that created the report.
@@ -84,9 +84,9 @@ impl<'a> Header<'a> {
     /// Encodes the header.
     pub fn write(&self) -> Vec<u8> {
         let part = match self.part {
-            Part::None => 0,
-            Part::Candidate => 1,
-            Part::Serves => 2,
+            ServingRole::None => 0,
+            ServingRole::Candidate => 1,
+            ServingRole::Serving => 2,
         };
         let mut bytes = vec![self.version, part];
         bytes.extend_from_slice(&self.stamp.incarnation.to_le_bytes());
@@ -105,12 +105,12 @@ impl<'a> Header<'a> {
         let number = |at: usize| header[at..].first_chunk().map(|bytes| u64::from_le_bytes(*bytes));
         let stamp = Stamp { incarnation: number(2)?, seq: number(10)? };
         let part = match header[1] {
-            0 => Part::None,
-            1 => Part::Candidate,
+            0 => ServingRole::None,
+            1 => ServingRole::Candidate,
             // It is safest to assume that a host with an unknown role is serving.
-            _ => Part::Serves,
+            _ => ServingRole::Serving,
         };
         let header = Header { version: header[0], part, stamp, host: std::str::from_utf8(host).ok()? };
-        stamp.is_possible().then_some((header, rest))
+        stamp.is_valid().then_some((header, rest))
     }
 }

@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use onemac_core::node::{Input, Node};
 use serde::{Deserialize, Serialize};
 
-use crate::definitions::Definitions;
-use crate::for_core::{check_service, services};
+use crate::configs::Configs;
+use crate::core_config::{check_service, services};
 
 /// The overrides that an operator has set for this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Decided {
+pub struct OperatorOverrides {
     /// Names of the cluster and host that the overrides apply to.
     of: (String, String),
     /// Services that are drained on this host.
@@ -26,31 +26,31 @@ pub struct Decided {
     weight: Option<(u8, u8)>,
 }
 
-impl Decided {
+impl OperatorOverrides {
     /// Returns the overrides that are currently in effect.
-    pub(crate) fn present(node: &Node, definitions: &Definitions) -> Self {
-        let (me, defined) = (node.as_member(), definitions.me.weight);
+    pub(crate) fn current(node: &Node, configs: &Configs) -> Self {
+        let (me, defined) = (node.as_member(), configs.me.weight);
         let weight = (me.weight != defined).then_some((me.weight, defined));
-        let all = services(definitions.in_force()).iter().all(|service| me.drained.contains(service));
-        Decided { of: of(definitions), drained: me.drained, all, weight }
+        let all = services(configs.active()).iter().all(|service| me.drained.contains(service));
+        OperatorOverrides { of: cluster_and_host(configs), drained: me.drained, all, weight }
     }
 
     /// Converts the overrides into inputs for a freshly started core.
-    pub(crate) fn inputs(self, definitions: &Definitions) -> Vec<Input> {
-        if self.of != of(definitions) {
+    pub(crate) fn into_inputs(self, configs: &Configs) -> Vec<Input> {
+        if self.of != cluster_and_host(configs) {
             return Vec::new();
         }
-        let weight = self.weight.filter(|(_, defined)| *defined == definitions.me.weight);
+        let weight = self.weight.filter(|(_, defined)| *defined == configs.me.weight);
         let weight = weight.map(|(weight, _)| Input::Weight(weight));
         if self.all {
             return weight.into_iter().chain([Input::Drain { service: None }]).collect();
         }
         let there =
-            self.drained.into_iter().filter(|service| check_service(definitions.in_force(), service).is_ok());
+            self.drained.into_iter().filter(|service| check_service(configs.active(), service).is_ok());
         weight.into_iter().chain(there.map(|service| Input::Drain { service: Some(service) })).collect()
     }
 }
 
-fn of(definitions: &Definitions) -> (String, String) {
-    (definitions.in_force().cluster.clone(), definitions.me.name.clone())
+fn cluster_and_host(configs: &Configs) -> (String, String) {
+    (configs.active().cluster.clone(), configs.me.name.clone())
 }

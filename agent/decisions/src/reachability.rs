@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use onemac_core::time::{Time, Timing};
 
-pub use self::self_check::{LOSSY_PATIENCE, Traffic, Unresponsive};
+pub use self::self_check::{LOSSY_PEER_TIMEOUT, Traffic, UnresponsivePeers};
 use self::self_check::{SelfCheck, Witness};
 use self::target::Target;
 
@@ -113,11 +113,11 @@ impl Reachability {
 
     /// Whether neighbours are needed as targets, because no router replies.
     pub fn needs_neighbours(&self) -> bool {
-        !self.routers().any(|(_, router)| router.is_promising())
+        !self.routers().any(|(_, router)| router.may_be_reachable())
     }
 
     /// Handles a reply that was addressed to this host.
-    pub fn reply(&mut self, now: Time, address: IpAddr, mac: [u8; 6]) {
+    pub fn handle_reply(&mut self, now: Time, address: IpAddr, mac: [u8; 6]) {
         let Some(target) = self.targets.get_mut(&address) else { return };
         target.mac = Some(mac);
         match &mut self.burst {
@@ -126,7 +126,7 @@ impl Reachability {
             _ => return target.late_reply = Some(now),
         }
         let is_regular = self.burst.as_ref().is_none_or(|burst| burst.target != address);
-        self.self_check.iter_mut().for_each(|check| check.replied(address, is_regular));
+        self.self_check.iter_mut().for_each(|check| check.record_reply(address, is_regular));
     }
 
     /// Whether client frames should be passed to [`Self::observe`]. Capturing them costs CPU time, so this is rarely
@@ -152,16 +152,16 @@ impl Reachability {
     }
 
     /// Returns the time of the next poll, if there is anything to probe.
-    pub fn due(&self) -> Option<Time> {
+    pub fn next_deadline(&self) -> Option<Time> {
         let deadlines = self.targets.values().filter_map(|target| target.deadline);
         let next = self.burst.as_ref().map_or(self.next_round, |burst| burst.next);
         deadlines.chain([next]).min().filter(|_| !self.targets.is_empty())
     }
 
-    /// Advances to `now`, and returns the probes to send. All received replies must have been passed to [`Self::reply`] before.
+    /// Advances to `now`, and returns the probes to send. All received replies must have been passed to [`Self::handle_reply`] before.
     /// `peers` is `None` while enough peers acknowledge this host.
-    pub(crate) fn poll(&mut self, now: Time, peers: Option<Unresponsive>) -> Vec<Probe> {
-        self.follow_peers(now, peers);
+    pub(crate) fn poll(&mut self, now: Time, peers: Option<UnresponsivePeers>) -> Vec<Probe> {
+        self.update_peers(now, peers);
         self.expire(now);
         self.finish_burst(now);
         if self.burst.is_none() {
@@ -193,7 +193,7 @@ impl Reachability {
     }
 
     /// Records which routers reply to another host.
-    pub(crate) fn compare(&mut self, now: Time, replies_to_peer: impl Fn(IpAddr) -> bool) {
+    pub(crate) fn record_peer_results(&mut self, now: Time, replies_to_peer: impl Fn(IpAddr) -> bool) {
         for (address, target) in &mut self.targets {
             let since = &mut target.replies_to_peer_since;
             *since = since.or(Some(now)).filter(|_| replies_to_peer(*address));
@@ -215,7 +215,7 @@ impl Reachability {
         self.neighbours.get(self.neighbour % self.neighbours.len().max(1)).copied()
     }
 
-    fn follow_peers(&mut self, now: Time, peers: Option<Unresponsive>) {
+    fn update_peers(&mut self, now: Time, peers: Option<UnresponsivePeers>) {
         let Some(peers) = peers else {
             self.self_check.take_if(|check| check.suspend(now, &self.timing));
             return;
@@ -233,7 +233,7 @@ impl Reachability {
             )
         });
         let best = witnesses.max_by_key(|(rank, _)| *rank).map(|(_, witness)| witness);
-        self.self_check.get_or_insert_default().follow(now, peers, best, &self.timing);
+        self.self_check.get_or_insert_default().update(now, peers, best, &self.timing);
     }
 
     /// Records the regular probes that have timed out.
@@ -243,7 +243,7 @@ impl Reachability {
             if target.deadline.take_if(|deadline| now >= *deadline).is_some() {
                 target.record_regular(now, false);
                 self.neighbour += usize::from(Some(*address) == neighbour);
-                self.self_check.iter_mut().for_each(|check| check.missed(*address));
+                self.self_check.iter_mut().for_each(|check| check.record_loss(*address));
             }
         }
     }
@@ -274,7 +274,7 @@ impl Reachability {
         let Some(burst) = self.burst.take_if(is_over) else { return };
         let has_passed = burst.replies >= PASS;
         if let Some(check) = self.self_check.as_mut().filter(|_| burst.for_self_check) {
-            check.finished(has_passed);
+            check.record_burst_result(has_passed);
         }
         // With a short lease, a router may be too slow for the self-check without actually losing any probes.
         let was_patient = self.length(&burst) >= BURST_LENGTH / 2;

@@ -19,4 +19,4 @@ impl fmt::Display for Refusal {
 }
 
 /// Result of a request, with a message for the operator.
-pub type Said = Result<String, Refusal>;
+pub type CommandResult = Result<String, Refusal>;

@@ -3,12 +3,12 @@
 //! LVS has one virtual service per address, protocol and port. A onemac service can have several of each, so equivalent
 //! virtual services are merged. Every setting without an equivalent gets a note, so nothing is dropped silently.
 
+mod active_standby;
+mod allocate;
 mod backends;
-mod held;
 mod merge;
-mod proof;
-mod reach;
 mod text;
+mod validate;
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -19,18 +19,18 @@ use onemac_config::{
 };
 
 use crate::Imported;
-use crate::general::General;
-use crate::lvs::{Target, Virtual};
-use crate::notes::{Faults, Note};
+use crate::global_settings::GlobalSettings;
+use crate::lvs::{Target, VirtualService};
+use crate::notes::{ImportErrors, Note};
+use allocate::Taken;
 use merge::Draft;
-use reach::Taken;
 
 /// The parsed contents of a source file, before conversion to a config.
 #[derive(Default)]
 pub(crate) struct Source {
     /// The name of the software that the file configures.
     pub(crate) program: &'static str,
-    pub(crate) services: Vec<Virtual>,
+    pub(crate) services: Vec<VirtualService>,
     /// VIPs, with or without a virtual service.
     pub(crate) vips: Vec<(usize, IpAddr)>,
     /// Prefix lengths of the VIPs that come with a route to their subnet.
@@ -43,12 +43,12 @@ pub(crate) struct Source {
     /// The known directors, starting with the one that the file belongs to.
     pub(crate) directors: Vec<Director>,
     /// The groups of VIPs, with the rules for which host holds each group.
-    pub(crate) holdings: Vec<Holding>,
+    pub(crate) vip_groups: Vec<VipGroup>,
     /// The interface on which client traffic arrives, if known.
     pub(crate) interface: Option<String>,
     /// Offset from the default gossip port, used when the hosts run an additional instance.
     pub(crate) port_offset: u16,
-    pub(crate) general: General,
+    pub(crate) general: GlobalSettings,
     /// Settings that are missing from the file and that the operator has to fill in.
     pub(crate) asked: Vec<Note>,
     pub(crate) lost: Vec<Note>,
@@ -57,7 +57,7 @@ pub(crate) struct Source {
 
 impl Source {
     /// Adds a note about a value to fill in, unless the same note already exists for another line.
-    pub(crate) fn ask_once(&mut self, note: Note) {
+    pub(crate) fn add_placeholder_once(&mut self, note: Note) {
         if !self.asked.iter().any(|asked| asked.what == note.what) {
             self.asked.push(note);
         }
@@ -76,7 +76,7 @@ pub(crate) struct Director {
 
 /// A group of VIPs that only one host holds at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Holding {
+pub(crate) struct VipGroup {
     pub(crate) line: usize,
     pub(crate) name: String,
     /// The line of the sync group, if these VIPs fail over together with others.
@@ -95,7 +95,7 @@ pub(crate) struct Holding {
     pub(crate) unknown: Vec<Note>,
 }
 
-impl Holding {
+impl VipGroup {
     /// Whether the service uses one of these addresses. `vips` lists all VIPs of the cluster.
     fn covers(&self, service: &Service, vips: &[IpAddr]) -> bool {
         let own = if service.vips.is_empty() { vips } else { &service.vips };
@@ -109,7 +109,7 @@ const ALL_DIRECTORS: &str = "`services`: every host is an active director. Ports
 /// A service with its line number in the source file.
 type Built = (usize, Service);
 
-pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
+pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
     let Source {
         program,
         services,
@@ -118,7 +118,7 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
         elsewhere,
         gateways,
         directors,
-        holdings,
+        vip_groups,
         interface,
         port_offset,
         mut general,
@@ -128,14 +128,14 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
     } = source;
     let mut placeholders = asked;
     let names_vips = !vips.is_empty();
-    let services = each_once(services, &elsewhere, &mut lost);
+    let services = dedup_services(services, &elsewhere, &mut lost);
     let named: HashSet<IpAddr> = vips.iter().map(|(_, address)| *address).collect();
     let (services, mut vips) = usable(services, vips, &mut lost);
-    ask_for_unnamed(&services, named, &mut placeholders);
+    note_unlisted_vips(&services, named, &mut placeholders);
     let stand_ins = vip_for_marks(&services, names_vips, &mut vips, &mut placeholders);
     if vips.is_empty() {
         lost.push(Note::general("the file contains no address that can be used as a VIP"));
-        return Err(Faults(lost));
+        return Err(ImportErrors(lost));
     }
     owned_vips(&directors, &vips, &mut lost);
     let hosts = text::hosts(&directors, interface.as_deref(), &vips, &services, &mut placeholders);
@@ -166,7 +166,7 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
     let served: HashSet<IpAddr> = services.iter().filter_map(address_of).collect();
     let by_mark = services.iter().any(|service| address_of(service).is_none());
     let mut rest = None;
-    let mut held = held::together(holdings, &vips, &mut lost);
+    let mut held = active_standby::merge_groups(vip_groups, &vips, &mut lost);
     let master_only: HashSet<usize> =
         services.iter().filter(|it| it.is_master_only).map(|it| it.line).collect();
     for holding in &mut held {
@@ -174,10 +174,10 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
         for service in
             built.iter_mut().filter(|(line, it)| master_only.contains(line) && holding.covers(it, &vips))
         {
-            held::serve_on_master(holding, &hosts, service, &mut lost);
+            active_standby::serve_on_master(holding, &hosts, service, &mut lost);
             is_used = true;
         }
-        held::check_directors(holding, &vips, &mut built, &mut lost);
+        active_standby::check_directors(holding, &vips, &mut built, &mut lost);
         // On a router, or alongside an active/standby virtual server, the remaining traffic also stays on the master.
         let keeps_rest = general.router || is_used;
         let is_balanced = |address: &mut IpAddr| by_mark || served.contains(address);
@@ -197,10 +197,10 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
             "`services`: one host at a time serves each VIP, as with VRRP. For active-active, see the migration guide",
         ));
     } else if let Some(rest) = rest {
-        held.push(Holding { check: None, all_failed: AllFailed::Serve, ..rest });
+        held.push(VipGroup { check: None, all_failed: AllFailed::Serve, ..rest });
     }
     general.cuts_sessions = general.router && held.iter().any(|holding| holding.check.is_some());
-    built.extend(held::services(&held, &hosts, &mut taken, general.router, &mut lost));
+    built.extend(active_standby::services(&held, &hosts, &mut taken, general.router, &mut lost));
     if let Some((line, _)) = built.get(MAX_SERVICES) {
         let what = format_args!(
             "the VIPs without a virtual server need a service, but the limit of {MAX_SERVICES} is reached. Move them to a second cluster"
@@ -208,9 +208,9 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
         lost.push(Note::new(*line, what));
         built.truncate(MAX_SERVICES);
     }
-    ask_for_gateways(&built, &mut placeholders);
+    note_missing_gateways(&built, &mut placeholders);
     unused_gateways(&built, &gateways, &mut lost);
-    general.settle(
+    general.finalize(
         &built.iter().map(|(_, service)| service).collect::<Vec<_>>(),
         &mut placeholders,
         &mut lost,
@@ -220,14 +220,14 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, Faults> {
     });
     let mut seen = HashSet::new();
     placeholders.retain(|note| seen.insert(note.what.clone()));
-    let mut definition =
-        text::Definition { port_offset, program, vips: vips.collect(), hosts, general, built, placeholders };
-    let yaml = proof::prove(&mut definition, &mut lost)?;
+    let mut config =
+        text::ConfigText { port_offset, program, vips: vips.collect(), hosts, general, built, placeholders };
+    let yaml = validate::prune_until_valid(&mut config, &mut lost)?;
     lost.sort();
     lost.dedup();
     unknown.sort();
     unknown.dedup();
-    Ok(Imported { yaml, placeholders: definition.placeholders, lost, unknown })
+    Ok(Imported { yaml, placeholders: config.placeholders, lost, unknown })
 }
 
 /// Whether a VIP needs its prefix length. It does not if a host's own address is known to be in the same subnet.
@@ -250,7 +250,7 @@ fn owned_vips(hosts: &[Director], vips: &[IpAddr], lost: &mut Vec<Note>) {
     }
 }
 
-fn address_of(service: &Virtual) -> Option<IpAddr> {
+fn address_of(service: &VirtualService) -> Option<IpAddr> {
     match service.target {
         Target::Address { address, .. } => Some(address),
         Target::Mark { .. } => None,
@@ -258,7 +258,11 @@ fn address_of(service: &Virtual) -> Option<IpAddr> {
 }
 
 /// Drops duplicate virtual services and those that another cluster has to serve.
-fn each_once(services: Vec<Virtual>, elsewhere: &HashSet<IpAddr>, lost: &mut Vec<Note>) -> Vec<Virtual> {
+fn dedup_services(
+    services: Vec<VirtualService>,
+    elsewhere: &HashSet<IpAddr>,
+    lost: &mut Vec<Note>,
+) -> Vec<VirtualService> {
     let mut first_lines: HashMap<Target, usize> = HashMap::new();
     let mut kept = Vec::new();
     for service in services {
@@ -289,10 +293,10 @@ fn each_once(services: Vec<Virtual>, elsewhere: &HashSet<IpAddr>, lost: &mut Vec
 
 /// Returns the services whose address can be a VIP, and the deduplicated list of VIPs.
 fn usable(
-    services: Vec<Virtual>,
+    services: Vec<VirtualService>,
     vips: Vec<(usize, IpAddr)>,
     lost: &mut Vec<Note>,
-) -> (Vec<Virtual>, Vec<IpAddr>) {
+) -> (Vec<VirtualService>, Vec<IpAddr>) {
     let (mut shared, mut known) = (Vec::new(), HashSet::new());
     let mut beyond = None;
     let mut share = |line: usize, address: IpAddr, what: &str| {
@@ -312,7 +316,7 @@ fn usable(
         shared.push(address);
         true
     };
-    let services: Vec<Virtual> = services
+    let services: Vec<VirtualService> = services
         .into_iter()
         .filter(|service| {
             address_of(service).is_none_or(|address| share(service.line, address, "virtual service on"))
@@ -333,7 +337,7 @@ fn usable(
 /// Adds a placeholder VIP for each address family if the file has no other VIPs, because firewall mark services do not
 /// specify an address.
 fn vip_for_marks(
-    services: &[Virtual],
+    services: &[VirtualService],
     names_vips: bool,
     vips: &mut Vec<IpAddr>,
     placeholders: &mut Vec<Note>,
@@ -364,12 +368,12 @@ fn vip_for_marks(
 
 /// Prompts the operator to add a `gateway`. With NAT, replies must pass through the director that tracks the
 /// connection.
-fn ask_for_gateways(built: &[Built], placeholders: &mut Vec<Note>) {
+fn note_missing_gateways(built: &[Built], placeholders: &mut Vec<Note>) {
     let backends = built.iter().filter_map(|(_, service)| service.backends.as_ref());
     let without: Vec<&Backends> =
         backends.filter(|b| b.method == Method::Nat && b.gateway.is_none()).collect();
     if !without.is_empty() {
-        let by_ipvs = without.iter().any(|backends| backends.forwarded_by() == Engine::Ipvs);
+        let by_ipvs = without.iter().any(|backends| backends.effective_engine() == Engine::Ipvs);
         let or = if by_ipvs { "" } else { "`snat: true`, or " };
         placeholders.push(Note::general(format_args!(
             "`backends`: with `method: nat`, replies must return through the director that forwarded the request. Add {or}`gateway` \
@@ -394,7 +398,7 @@ fn unused_gateways(built: &[Built], gateways: &[(usize, IpAddr, String)], lost: 
 
 /// Adds a note for each virtual service address that is not among the `named` VIPs. Does nothing if the file lists no
 /// VIPs.
-fn ask_for_unnamed(services: &[Virtual], mut named: HashSet<IpAddr>, placeholders: &mut Vec<Note>) {
+fn note_unlisted_vips(services: &[VirtualService], mut named: HashSet<IpAddr>, placeholders: &mut Vec<Note>) {
     if named.is_empty() {
         return;
     }

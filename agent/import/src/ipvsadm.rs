@@ -14,9 +14,11 @@ use std::time::Duration;
 use onemac_config::{Method, Protocol};
 
 use crate::assemble::{Source, assemble};
-use crate::general::General;
-use crate::lvs::{CHECKSUMS, RealServer, Target, Virtual, flag, netmask, scheduler, tunnel};
-use crate::notes::{Faults, Note};
+use crate::global_settings::GlobalSettings;
+use crate::lvs::{
+    RealServer, TUNNEL_CHECKSUM_NOTE, Target, VirtualService, flag, netmask, scheduler, tunnel,
+};
+use crate::notes::{ImportErrors, Note};
 use crate::words::commands;
 use crate::{Imported, ports};
 use arguments::{Arguments, Command};
@@ -29,9 +31,9 @@ const PERSISTENCE_SECONDS: u64 = 360;
 /// # Errors
 ///
 /// Returns the reasons if no virtual service can be converted.
-pub fn ipvsadm(text: &str) -> Result<Imported, Faults> {
-    if let Some(note) = not_a_table(text) {
-        return Err(Faults::one(note));
+pub fn ipvsadm(text: &str) -> Result<Imported, ImportErrors> {
+    if let Some(note) = check_input_format(text) {
+        return Err(ImportErrors::one(note));
     }
     let mut table = Table::default();
     let mut lines = text.lines().enumerate().map(|(index, line)| (index + 1, line));
@@ -58,14 +60,14 @@ pub fn ipvsadm(text: &str) -> Result<Imported, Faults> {
         lost.push(Note::general(
             "the file contains no virtual service. `ipvsadm-save -n` prints the current table",
         ));
-        return Err(Faults(lost));
+        return Err(ImportErrors(lost));
     }
     let services = services.into_values().collect();
     assemble(Source { program: "ipvsadm", services, general, lost, ..Source::default() })
 }
 
 /// If the input is not a plain list of commands, returns a note that explains how to get one.
-fn not_a_table(text: &str) -> Option<Note> {
+fn check_input_format(text: &str) -> Option<Note> {
     let lines = || text.lines().enumerate().map(|(index, line)| (index + 1, line.trim()));
     if let Some((line, _)) = lines().find(|(_, line)| line.starts_with("IP Virtual Server version")) {
         let what = "this is the output of `ipvsadm -L`. Import the output of `ipvsadm-save -n` instead";
@@ -86,7 +88,7 @@ struct Table {
     services: Services,
     /// The skipped virtual services, as named in the file. Their real servers are skipped too.
     refused: HashSet<String>,
-    general: General,
+    general: GlobalSettings,
     lost: Vec<Note>,
     /// The line of the first command other than ipvsadm, and the number of such commands.
     others: Option<(usize, usize)>,
@@ -95,16 +97,16 @@ struct Table {
 /// The virtual services in file order.
 #[derive(Default)]
 struct Services {
-    all: Vec<Option<Virtual>>,
+    all: Vec<Option<VirtualService>>,
     places: HashMap<Target, usize>,
 }
 
 impl Services {
-    fn get(&mut self, target: Target) -> Option<&mut Virtual> {
+    fn get(&mut self, target: Target) -> Option<&mut VirtualService> {
         self.places.get(&target).and_then(|place| self.all.get_mut(*place)?.as_mut())
     }
 
-    fn add(&mut self, service: Virtual) {
+    fn add(&mut self, service: VirtualService) {
         self.places.insert(service.target, self.all.len());
         self.all.push(Some(service));
     }
@@ -119,7 +121,7 @@ impl Services {
         self.places.is_empty()
     }
 
-    fn into_values(self) -> impl Iterator<Item = Virtual> {
+    fn into_values(self) -> impl Iterator<Item = VirtualService> {
         self.all.into_iter().flatten()
     }
 }
@@ -149,14 +151,14 @@ impl Table {
         if words.is_empty() {
             return;
         }
-        let done = Arguments::parse(words).and_then(|arguments| self.carry_out(number, &arguments));
+        let done = Arguments::parse(words).and_then(|arguments| self.execute(number, &arguments));
         if let Err(what) = done {
             let text = words.join(" ");
             self.lost.push(Note::new(number, format_args!("`{text}`: {what}")));
         }
     }
 
-    fn carry_out(&mut self, number: usize, arguments: &Arguments) -> Result<(), String> {
+    fn execute(&mut self, number: usize, arguments: &Arguments) -> Result<(), String> {
         let own = ["t", "u", "f", "sctp-service"].iter().find_map(|option| arguments.value(option));
         let own = own.unwrap_or_default().to_owned();
         match arguments.command {
@@ -176,7 +178,7 @@ impl Table {
                 let edited = service(number, arguments)?;
                 self.persistence_engine(number, arguments);
                 let old = self.known(edited.target)?;
-                *old = Virtual { servers: std::mem::take(&mut old.servers), ..edited };
+                *old = VirtualService { servers: std::mem::take(&mut old.servers), ..edited };
             }
             Command::DeleteService => {
                 let target = target(arguments)?;
@@ -187,7 +189,7 @@ impl Table {
             Command::AddServer | Command::EditServer => {
                 let (target, server) = (target(arguments)?, server(number, arguments)?);
                 if arguments.has("tun-csum") || arguments.has("tun-remcsum") {
-                    self.lost.push(Note::new(number, CHECKSUMS));
+                    self.lost.push(Note::new(number, TUNNEL_CHECKSUM_NOTE));
                 }
                 let servers = &mut self.known(target)?.servers;
                 let there = servers.iter().position(|other| same(other, &server));
@@ -212,11 +214,11 @@ impl Table {
                         "--set takes three numbers: the tcp, tcpfin and udp timeouts in seconds".into()
                     );
                 };
-                self.general.time_out(number, [seconds[0], seconds[1], seconds[2]], &mut self.lost);
+                self.general.set_timeouts(number, [seconds[0], seconds[1], seconds[2]], &mut self.lost);
             }
             Command::StartDaemon => {
                 let interface = arguments.value("mcast-interface").unwrap_or("eth0");
-                self.general.synchronise(number, interface, arguments.value("syncid"))?;
+                self.general.enable_sync(number, interface, arguments.value("syncid"))?;
                 let others = ["mcast-group", "mcast-port", "mcast-ttl", "sync-maxlen"];
                 for other in others.into_iter().filter(|other| arguments.has(other)) {
                     self.lost.push(Note::new(
@@ -226,7 +228,7 @@ impl Table {
                 }
             }
             // onemac runs either both sync daemons or neither.
-            Command::StopDaemon => self.general.stop_synchronising(),
+            Command::StopDaemon => self.general.disable_sync(),
             Command::Restore => {
                 return Err("this command reads the table from another file. Import that file instead".into());
             }
@@ -253,7 +255,7 @@ impl Table {
         Ok(())
     }
 
-    fn known(&mut self, target: Target) -> Result<&mut Virtual, String> {
+    fn known(&mut self, target: Target) -> Result<&mut VirtualService, String> {
         self.services
             .get(target)
             .ok_or_else(|| "the virtual service has not been added (-A) on an earlier line".into())
@@ -289,9 +291,9 @@ fn target(arguments: &Arguments) -> Result<Target, String> {
     Ok(Target::Address { protocol, address, port: port.unwrap_or(0) })
 }
 
-fn service(number: usize, arguments: &Arguments) -> Result<Virtual, String> {
+fn service(number: usize, arguments: &Arguments) -> Result<VirtualService, String> {
     let target = target(arguments)?;
-    let mut service = Virtual::new(number, target);
+    let mut service = VirtualService::new(number, target);
     if let Some(name) = arguments.value("s") {
         service.scheduler = scheduler(name)?;
     }

@@ -25,8 +25,8 @@ use onemac_config::ClientCertificate;
 
 use crate::Imported;
 use crate::assemble::{Source, assemble};
-use crate::notes::{Faults, Note};
-use keywords::Use;
+use crate::notes::{ImportErrors, Note};
+use keywords::Handling;
 use nodes::Node;
 use syntax::Statement;
 
@@ -53,7 +53,7 @@ pub struct Options<'a> {
 /// # Errors
 ///
 /// Returns the reasons if nothing in the file can be converted.
-pub fn keepalived(text: &str) -> Result<Imported, Faults> {
+pub fn keepalived(text: &str) -> Result<Imported, ImportErrors> {
     keepalived_cluster(&[ConfigFile { name: None, text }], Options::default())
 }
 
@@ -62,18 +62,18 @@ pub fn keepalived(text: &str) -> Result<Imported, Faults> {
 /// # Errors
 ///
 /// Returns an error if nothing in the files can be converted, or if no VIP is on the chosen interface.
-pub fn keepalived_cluster(files: &[ConfigFile<'_>], options: Options<'_>) -> Result<Imported, Faults> {
-    if let Some(line) = files.iter().flat_map(|file| file.text.lines()).position(is_of_template) {
+pub fn keepalived_cluster(files: &[ConfigFile<'_>], options: Options<'_>) -> Result<Imported, ImportErrors> {
+    if let Some(line) = files.iter().flat_map(|file| file.text.lines()).position(has_template_syntax) {
         let what =
             "this is a template with unresolved variables. Import the rendered file from a node instead";
-        return Err(Faults::one(Note::new(line + 1, what)));
+        return Err(ImportErrors::one(Note::new(line + 1, what)));
     }
     let mut source = cluster::combine(nodes::read(files), options)?;
     if source.services.is_empty() && source.vips.is_empty() {
         source.lost.push(Note::general(
             "the file contains no virtual_server or virtual_ipaddress that can be imported",
         ));
-        return Err(Faults(source.lost));
+        return Err(ImportErrors(source.lost));
     }
     assemble(source)
 }
@@ -122,7 +122,7 @@ fn read_node(text: &str, offset: usize, host: Option<&str>) -> Node {
 }
 
 /// Whether a line contains a Jinja, ERB, Go or shell template placeholder or directive.
-fn is_of_template(line: &str) -> bool {
+fn has_template_syntax(line: &str) -> bool {
     let mut line = line.trim_start().split(" #").next().unwrap_or_default().to_owned();
     // Commands may contain their own format strings, as in `docker inspect -f {{.State.Running}}`.
     if ["script", "misc_path", "notify"].iter().any(|keyword| line.starts_with(keyword)) {
@@ -164,29 +164,29 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn lost(&mut self, statement: &Statement, what: impl Display) {
+    fn report_unsupported(&mut self, statement: &Statement, what: impl Display) {
         self.source.lost.push(Note::new(statement.line, what));
     }
 
     /// Adds a note for the operator to review, unless the same note has already been added.
-    fn ask_once(&mut self, note: Note) {
-        self.source.ask_once(note);
+    fn add_placeholder_once(&mut self, note: Note) {
+        self.source.add_placeholder_once(note);
     }
 
     /// Suggests a shorter timeout if it would make the check run less often. Both durations are in seconds.
-    fn ask_for_interval(&mut self, check: &Statement, interval: f64, timeout: f64) {
+    fn note_stretched_interval(&mut self, check: &Statement, interval: f64, timeout: f64) {
         if timeout > interval {
             let what = format_args!(
                 "`interval`: the check runs every {timeout} s instead of {interval} s, because the interval cannot be shorter than \
                  the `timeout`. Lower both to detect failures as quickly as before"
             );
-            self.ask_once(Note::new(check.line, what));
+            self.add_placeholder_once(Note::new(check.line, what));
         }
     }
 
     /// Returns the parsed value, or adds a note and returns `None` if it is invalid.
     fn read<T>(&mut self, statement: &Statement, value: Result<T, String>) -> Option<T> {
-        value.map_err(|what| self.lost(statement, what)).ok()
+        value.map_err(|what| self.report_unsupported(statement, what)).ok()
     }
 
     /// Adds notes for the statements in a block that onemac has no equivalent for. `kinds` names the keyword groups
@@ -199,21 +199,24 @@ impl Reader<'_> {
                 let what = format_args!(
                     "cannot read the included file {file}. Copy it to this machine, or paste its contents here"
                 );
-                self.lost(statement, what);
+                self.report_unsupported(statement, what);
                 continue;
             }
             match keywords::find(kinds, keyword) {
-                None => self.lost(
+                None => self.report_unsupported(
                     statement,
                     format_args!(
                         "`{}`: unknown keyword in this block; keepalived ignores it too",
                         statement.words.join(" ")
                     ),
                 ),
-                Some(Use::Unsupported(instead)) if !is_off(statement) => {
-                    self.lost(statement, format_args!("`{}`: {instead}", statement.words.join(" ")));
+                Some(Handling::Unsupported(instead)) if !is_off(statement) => {
+                    self.report_unsupported(
+                        statement,
+                        format_args!("`{}`: {instead}", statement.words.join(" ")),
+                    );
                 }
-                Some(Use::Read | Use::Unsupported(_) | Use::Irrelevant) => {}
+                Some(Handling::Read | Handling::Unsupported(_) | Handling::Irrelevant) => {}
             }
 
             self.one_value(statement);
@@ -247,7 +250,7 @@ impl Reader<'_> {
             }
             _ => return,
         };
-        self.lost(statement, format_args!("`{}` is ignored: {what}", rest.join(" ")));
+        self.report_unsupported(statement, format_args!("`{}` is ignored: {what}", rest.join(" ")));
     }
 
     fn global(&mut self, block: &Statement, all: &[Statement]) {
@@ -270,11 +273,12 @@ impl Reader<'_> {
                 }
                 "lvs_timeouts" => {
                     let seconds = ["tcp", "tcpfin", "udp"].map(|name| {
-                        let value = behind(statement, name).map(|text| number(Some(text), name)).transpose();
+                        let value =
+                            word_after(statement, name).map(|text| number(Some(text), name)).transpose();
                         self.read(statement, value).flatten()
                     });
                     let Source { general, lost, .. } = &mut self.source;
-                    general.time_out(statement.line, seconds, lost);
+                    general.set_timeouts(statement.line, seconds, lost);
                 }
                 _ => {}
             }
@@ -288,7 +292,7 @@ impl Reader<'_> {
         }
         let what = "`user: root`: keepalived runs scripts as keepalived_script if that user exists, and otherwise as root. \
                     Change `user` if your hosts have that user";
-        self.ask_once(Note::general(what));
+        self.add_placeholder_once(Note::general(what));
         "root".to_owned()
     }
 
@@ -296,23 +300,23 @@ impl Reader<'_> {
     fn synchronise(&mut self, statement: &Statement, all: &[Statement]) -> Result<(), String> {
         const OPTIONS: [&str; 4] = ["maxlen", "port", "ttl", "group"];
         let interface = statement.value().ok_or("`lvs_sync_daemon` needs an interface")?;
-        for option in OPTIONS.into_iter().filter(|option| behind(statement, option).is_some()) {
+        for option in OPTIONS.into_iter().filter(|option| word_after(statement, option).is_some()) {
             let what = format_args!(
                 "the `{option}` option of `lvs_sync_daemon` is not supported; the kernel's default is used"
             );
-            self.lost(statement, what);
+            self.report_unsupported(statement, what);
         }
-        let instance = behind(statement, "inst").or(statement.word(2));
+        let instance = word_after(statement, "inst").or(statement.word(2));
         let is_it = |other: &&Statement| other.keyword() == "vrrp_instance" && other.value() == instance;
         let of_instance =
             all.iter().find(is_it).and_then(|instance| instance.get("virtual_router_id")?.value());
-        let id = behind(statement, "id").or(of_instance);
-        self.source.general.synchronise(statement.line, interface, id)
+        let id = word_after(statement, "id").or(of_instance);
+        self.source.general.enable_sync(statement.line, interface, id)
     }
 }
 
 /// Returns the word that follows `name` in a statement.
-fn behind<'a>(statement: &'a Statement, name: &str) -> Option<&'a str> {
+fn word_after<'a>(statement: &'a Statement, name: &str) -> Option<&'a str> {
     let at = statement.words.iter().skip(1).position(|word| word == name)?;
     statement.word(at + 2)
 }

@@ -5,7 +5,7 @@
 //! onemac services. The crate does no I/O.
 
 mod assemble;
-mod general;
+mod global_settings;
 mod ipvsadm;
 mod keepalived;
 mod lvs;
@@ -17,7 +17,7 @@ mod words;
 
 pub use ipvsadm::ipvsadm;
 pub use keepalived::{ConfigFile, Options, keepalived, keepalived_cluster};
-pub use notes::{Faults, Note};
+pub use notes::{ImportErrors, Note};
 
 /// The result of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]

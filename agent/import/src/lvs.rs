@@ -16,7 +16,7 @@ pub(crate) enum Target {
 
 /// An LVS virtual service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Virtual {
+pub(crate) struct VirtualService {
     pub(crate) line: usize,
     /// Name in the source, if any.
     pub(crate) name: Option<String>,
@@ -40,9 +40,9 @@ pub(crate) struct Virtual {
     pub(crate) is_master_only: bool,
 }
 
-impl Virtual {
+impl VirtualService {
     pub(crate) fn new(line: usize, target: Target) -> Self {
-        Virtual {
+        VirtualService {
             line,
             name: None,
             target,
@@ -110,7 +110,7 @@ pub(crate) fn tunnel(kind: &str, port: Option<&str>) -> Result<Tunnel, String> {
 }
 
 /// The note for tunnel checksum options, which onemac does not support.
-pub(crate) const CHECKSUMS: &str =
+pub(crate) const TUNNEL_CHECKSUM_NOTE: &str =
     "tunnel checksum options are not supported; the tunnel is used without checksums";
 
 fn word<W: Keyword>(name: &str) -> Option<W> {

@@ -32,11 +32,11 @@ impl Note {
 
 /// The errors that prevented a file from being imported. There is at least one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Faults(pub Vec<Note>);
+pub struct ImportErrors(pub Vec<Note>);
 
-impl Faults {
+impl ImportErrors {
     pub(crate) fn one(note: Note) -> Self {
-        Faults(vec![note])
+        ImportErrors(vec![note])
     }
 
     /// Formats the errors, one per line.

@@ -1,5 +1,6 @@
 use onemac_config::{
-    AllFailed, Backends, Bytes, Check, CheckKind, Definition, Mode, Protocol, Quorum, ServerAddress, Service,
+    AllFailed, Backends, BytePattern, Check, CheckKind, ClusterConfig, Mode, Protocol, Quorum, ServerAddress,
+    Service,
 };
 
 use crate::{ConfigFile, Imported, Options, ipvsadm, keepalived, keepalived_cluster};
@@ -7,17 +8,17 @@ use crate::{ConfigFile, Imported, Options, ipvsadm, keepalived, keepalived_clust
 mod nodes;
 mod vrrp;
 
-fn faults(read: fn(&str) -> Result<Imported, crate::Faults>, text: &str) -> String {
+fn faults(read: fn(&str) -> Result<Imported, crate::ImportErrors>, text: &str) -> String {
     read(text).map(|imported| imported.yaml).unwrap_err().at("f")
 }
 
 /// Imports the text and returns the config, along with the notes about unconverted settings.
-fn read(read: fn(&str) -> Result<Imported, crate::Faults>, text: &str) -> (Definition, String) {
+fn read(read: fn(&str) -> Result<Imported, crate::ImportErrors>, text: &str) -> (ClusterConfig, String) {
     let Imported { yaml, lost, .. } =
         read(text).unwrap_or_else(|faults| panic!("{}\n{text}", faults.at("f")));
-    let definition = onemac_config::parse("a", &yaml).unwrap_or_else(|problems| panic!("{problems}\n{yaml}"));
-    assert_eq!(definition.not_yet(), []);
-    (definition, lost.iter().map(|note| note.at("f")).collect::<Vec<_>>().join("\n"))
+    let config = onemac_config::parse("a", &yaml).unwrap_or_else(|problems| panic!("{problems}\n{yaml}"));
+    assert_eq!(config.ineffective_keys(), []);
+    (config, lost.iter().map(|note| note.at("f")).collect::<Vec<_>>().join("\n"))
 }
 
 fn backends(service: &Service) -> &Backends {
@@ -34,8 +35,8 @@ fn virtual_server(settings: &str, real: &str) -> String {
 /// Imports a real server whose block contains `real`, and returns its check along with the notes about unconverted
 /// settings.
 fn check(settings: &str, real: &str) -> (Check, String) {
-    let (definition, lost) = read(keepalived, &virtual_server(settings, real));
-    (backends(&definition.services[0]).check.clone().unwrap(), lost)
+    let (config, lost) = read(keepalived, &virtual_server(settings, real));
+    (backends(&config.services[0]).check.clone().unwrap(), lost)
 }
 
 #[test]
@@ -57,8 +58,8 @@ fn reports_and_skips_invalid_ipvsadm_lines() {
     // The real servers of a skipped virtual service are skipped too.
     let right = "-a -t 192.0.2.1:80 -r 10.0.0.1 -m\n-a --sctp-service 192.0.2.1:84 -r 10.0.0.1 -m\n\
                  -A -t 192.0.2.1:90 -s rr\n-a -t 192.0.2.1:90 -r 10.0.0.1 -g\n";
-    let (definition, told) = read(ipvsadm, &format!("{wrong}{right}"));
-    assert_eq!(definition.services.len(), 1);
+    let (config, told) = read(ipvsadm, &format!("{wrong}{right}"));
+    assert_eq!(config.services.len(), 1);
     assert_eq!(told.lines().count(), 14, "{told}");
     for (line, part) in [
         (1, "`fastest` is not a scheduler; expected one of rr,"),
@@ -100,8 +101,8 @@ fn rejects_unusable_input_with_one_error() {
 fn parses_shell_startup_script() {
     let text = "#!/bin/sh\nifconfig eth0:0 192.0.2.1 up\nsudo /sbin/ipvsadm -C && ipvsadm -A -t 192.0.2.1:80 -p \\\n  -s rr\n\
                 ipvsadm -a -t 192.0.2.1:80 -r 10.0.0.1 -g >/dev/null 2>&1; ipvsadm -Ln --timeout\necho done # ipvsadm\n";
-    let (definition, told) = read(ipvsadm, text);
-    assert_eq!(backends(&definition.services[0]).persistence.unwrap().as_secs(), 360);
+    let (config, told) = read(ipvsadm, text);
+    assert_eq!(backends(&config.services[0]).persistence.unwrap().as_secs(), 360);
     assert!(told.lines().count() == 1 && told.starts_with("f:2: commands other than ipvsadm"), "{told}");
 }
 
@@ -117,10 +118,10 @@ fn fwmark_service_gets_placeholder_vip() {
             .iter()
             .any(|note| note.line == Some(1) && note.what.contains("firewall mark 80"))
     );
-    let (definition, told) = read(ipvsadm, text);
-    assert_eq!((definition.vips.len(), told.as_str()), (2, ""));
+    let (config, told) = read(ipvsadm, text);
+    assert_eq!((config.vips.len(), told.as_str()), (2, ""));
     let [dns, marked] = ["192.0.2.53", "192.0.2.1"].map(|vip| vec![vip.parse().unwrap()]);
-    assert_eq!((&definition.services[0].vips, &definition.services[1].vips), (&marked, &dns));
+    assert_eq!((&config.services[0].vips, &config.services[1].vips), (&marked, &dns));
 }
 
 /// In keepalived, each real server has its own check that names the server, and the quorum counts weights.
@@ -142,8 +143,8 @@ fn merges_server_checks_and_imports_weighted_quorum() {
             "virtual_server 192.0.2.1 80 {{\n  protocol TCP\n  quorum 2\n{more}\n{sorry}\n{servers}}}\n"
         );
         let imported = keepalived(&text).unwrap();
-        let definition = onemac_config::parse("a", &imported.yaml).unwrap();
-        assert_eq!(backends(&definition.services[0]).quorum, quorum, "{weights:?}");
+        let config = onemac_config::parse("a", &imported.yaml).unwrap();
+        assert_eq!(backends(&config.services[0]).quorum, quorum, "{weights:?}");
         assert_eq!(imported.lost, []);
         assert!(
             imported.yaml.contains("$SERVER_ADDRESS") && !imported.yaml.contains("10.0.0.5:80"),
@@ -163,8 +164,8 @@ fn reports_and_skips_invalid_values() {
                 virtual_server 192.0.2.1 81 {\n  lb_kind LAN\nprotocol TCP\n  real_server 10.0.0.1 81 {\n  }\n}\n\
                 virtual_server group none {\n}\n\
                 virtual_server 192.0.2.300-4 80 {\nprotocol TCP\n}\n";
-    let (definition, told) = read(keepalived, text);
-    assert_eq!(definition.services.len(), 2);
+    let (config, told) = read(keepalived, text);
+    assert_eq!(config.services.len(), 2);
     let lines = [
         (1, "eighty"),
         (4, "fastest"),
@@ -187,8 +188,8 @@ fn reports_and_skips_invalid_values() {
 #[test]
 fn keeps_first_of_duplicate_services() {
     let twice = virtual_server("", "").repeat(2);
-    let (definition, told) = read(keepalived, &twice);
-    assert_eq!(definition.services.len(), 1);
+    let (config, told) = read(keepalived, &twice);
+    assert_eq!(config.services.len(), 1);
     assert!(told.starts_with("f:9: this virtual service is already defined on line 1"), "{told}");
 }
 
@@ -208,13 +209,13 @@ fn drops_ops_flag_with_nat() {
 /// The expected defaults are taken from keepalived's source code.
 #[test]
 fn omitted_settings_use_keepalived_defaults() {
-    let (definition, told) = read(
+    let (config, told) = read(
         keepalived,
         "virtual_server 192.0.2.1 0 {\nweight 7\nlb_kind DR\nreal_server 10.0.0.1 {\n}\n}\n\
          virtual_server 192.0.2.2 80 {\nprotocol TCP\npersistence_granularity 255.255.255.0\nreal_server 10.0.0.1 80 {\n}\n}\n",
     );
     assert_eq!(told, "");
-    let [all, one] = &definition.services[..] else { panic!("{:?}", definition.services) };
+    let [all, one] = &config.services[..] else { panic!("{:?}", config.services) };
     assert_eq!((all.protocols[0].to_string().as_str(), backends(all).servers[0].weight), ("udp", 7));
     for service in [all, one] {
         assert_eq!(backends(service).persistence.unwrap().as_secs(), 360);
@@ -228,23 +229,23 @@ fn check_inherits_settings_and_server_port() {
     assert_eq!((check.timeout.as_secs(), check.fall, check.port, told.as_str()), (2, 3, None, ""));
     // Direct routing does not change the destination port.
     let text = virtual_server("", "TCP_CHECK {\n}").replace("10.0.0.1 80", "10.0.0.1 8080");
-    let (definition, told) = read(keepalived, &text);
-    let of_servers = backends(&definition.services[0]);
+    let (config, told) = read(keepalived, &text);
+    let of_servers = backends(&config.services[0]);
     assert_eq!((of_servers.check.as_ref().unwrap().port, of_servers.servers[0].port), (Some(8080), None));
-    assert_eq!((definition.services[0].ports[0].first, told.as_str()), (80, ""));
+    assert_eq!((config.services[0].ports[0].first, told.as_str()), (80, ""));
 }
 
 #[test]
 fn all_failed_is_silent_without_sorry_server() {
     for (sorry, all_failed) in [("", AllFailed::Silent), ("sorry_server 10.0.0.9 80", AllFailed::Serve)] {
-        let (definition, _) = read(keepalived, &virtual_server(sorry, "TCP_CHECK {\n}"));
-        assert_eq!(definition.services[0].all_failed, all_failed);
+        let (config, _) = read(keepalived, &virtual_server(sorry, "TCP_CHECK {\n}"));
+        assert_eq!(config.services[0].all_failed, all_failed);
     }
     // The same applies if each server has its own check.
     let two = "TCP_CHECK {\n}\n}\nreal_server 10.0.0.2 80 {\nSMTP_CHECK {\n}";
-    let (definition, _) = read(keepalived, &virtual_server("", two));
-    assert_eq!(backends(&definition.services[0]).check, None);
-    assert_eq!(definition.services[0].all_failed, AllFailed::Silent);
+    let (config, _) = read(keepalived, &virtual_server("", two));
+    assert_eq!(backends(&config.services[0]).check, None);
+    assert_eq!(config.services[0].all_failed, AllFailed::Silent);
 }
 
 #[test]
@@ -264,9 +265,9 @@ fn misc_check_keeps_user_and_quoting() {
     let misc = |rest: &str| format!("MISC_CHECK {{\nmisc_path '/bin/chk a \"b c\"'\n{rest}\n}}");
     let user = |head: &str, rest: &str| {
         let text = format!("{head}{}", virtual_server("", &misc(rest)));
-        let (definition, told) = read(keepalived, &text);
+        let (config, told) = read(keepalived, &text);
         assert_eq!(told, "");
-        match &backends(&definition.services[0]).check.as_ref().unwrap().kind {
+        match &backends(&config.services[0]).check.as_ref().unwrap().kind {
             CheckKind::Exec { command, user } => {
                 assert_eq!(command[..], ["/bin/chk", "a", "b c"]);
                 user.clone().unwrap()
@@ -302,9 +303,9 @@ fn reports_unsupported_check_settings() {
 #[test]
 fn client_certificate_is_imported() {
     let checked = virtual_server("", "SSL_GET {\nurl {\npath /\n}\n}");
-    let (definition, told) =
+    let (config, told) =
         read(keepalived, &(checked + "SSL {\ncertificate /etc/a.pem\nkey /etc/a.key\npassword hunter2\n}\n"));
-    let kind = &backends(&definition.services[0]).check.as_ref().unwrap().kind;
+    let kind = &backends(&config.services[0]).check.as_ref().unwrap().kind;
     let CheckKind::Http { tls: Some(tls), .. } = kind else { panic!("{kind:?}") };
     let client = tls.client.clone().unwrap();
     assert_eq!((client.cert, client.key), ("/etc/a.pem".into(), Some("/etc/a.key".into())));
@@ -315,10 +316,10 @@ fn client_certificate_is_imported() {
 fn servers_keep_their_own_checks() {
     let text = "virtual_server 192.0.2.1 53 {\nprotocol UDP\nreal_server 10.0.0.1 53 {\nUDP_CHECK {\npayload 0a 1\n\
                 require_reply 0x\n}\n}\nreal_server 10.0.0.2 53 {\nTCP_CHECK {\n}\n}\nreal_server 10.0.0.3 53 {\n}\n}\n";
-    let (definition, told) = read(keepalived, text);
-    let of_servers = backends(&definition.services[0]);
+    let (config, told) = read(keepalived, text);
+    let of_servers = backends(&config.services[0]);
     let kinds = of_servers.servers.iter().map(|server| Some(server.check.as_ref()?.kind.clone()));
-    let udp = CheckKind::Udp { send: Bytes::parse("0a01").unwrap(), reply: Bytes::parse("0x") };
+    let udp = CheckKind::Udp { send: BytePattern::parse("0a01").unwrap(), reply: BytePattern::parse("0x") };
     assert_eq!(kinds.collect::<Vec<_>>(), [Some(udp), Some(CheckKind::Tcp), None]);
     assert_eq!((&of_servers.check, told.as_str()), (&None, ""));
 }
@@ -340,9 +341,9 @@ fn imports_status_codes_and_literal_patterns() {
 fn expands_address_ranges() {
     let text = "virtual_server_group g {\n 192.0.2.9-11 80\n 192.0.2.16/30 80\n 2001:db8::e-10 80\n}\n\
                 virtual_server group g {\nprotocol TCP\n real_server 10.0.0.1 80 {\n }\n}\n";
-    let (definition, told) = read(keepalived, text);
-    assert_eq!(definition.vips.len(), 10);
-    assert_eq!(definition.services[0].vips.len(), 7);
+    let (config, told) = read(keepalived, text);
+    assert_eq!(config.vips.len(), 10);
+    assert_eq!(config.services[0].vips.len(), 7);
     // The real server has no address in the other family. One note reports that, and another reports that those
     // services are skipped.
     assert_eq!(told.lines().count(), 2, "{told}");
@@ -359,12 +360,12 @@ fn vip_on_server_network_becomes_gateway() {
     let text = instance("inside", "eth1", "10.0.0", "10.0.0.254/24")
         + &instance("outside", "eth0", "192.0.2", "192.0.2.1")
         + "virtual_server 192.0.2.1 80 {\n protocol TCP\n real_server 10.0.0.1 80 {\n }\n}\n";
-    let (definition, told) = read(keepalived, &text);
-    assert_eq!((definition.vips.len(), told.as_str()), (1, ""));
-    let gateway = backends(&definition.services[0]).gateway.clone().unwrap();
+    let (config, told) = read(keepalived, &text);
+    assert_eq!((config.vips.len(), told.as_str()), (1, ""));
+    let gateway = backends(&config.services[0]).gateway.clone().unwrap();
     assert_eq!((gateway.address.to_string().as_str(), gateway.interface.as_str()), ("10.0.0.254", "eth1"));
     let hosts: Vec<String> =
-        definition.hosts.iter().map(|host| format!("{} {}", host.gossip.ip(), host.interface)).collect();
+        config.hosts.iter().map(|host| format!("{} {}", host.gossip.ip(), host.interface)).collect();
     assert_eq!(hosts, ["192.0.2.2 eth0", "192.0.2.3 eth0"]);
 }
 
@@ -388,9 +389,9 @@ fn directors_as_real_servers_become_local() {
         )
     };
     let text = instance("pair", peers, "192.0.2.54") + &marked(3, 443) + &marked(7, 80);
-    let (definition, told) = read(keepalived, &text);
-    assert_eq!((definition.services.len(), told.as_str()), (2, ""));
-    for (service, port) in definition.services.iter().zip([443, 80]) {
+    let (config, told) = read(keepalived, &text);
+    assert_eq!((config.services.len(), told.as_str()), (2, ""));
+    for (service, port) in config.services.iter().zip([443, 80]) {
         let backends = backends(service);
         assert_eq!((service.ports[0].first, service.mode), (port, Mode::Shared));
         assert_eq!((backends.servers.len(), backends.servers[0].address), (1, ServerAddress::Local));
@@ -402,8 +403,8 @@ fn directors_as_real_servers_become_local() {
 #[test]
 fn fwmark_servers_keep_their_port() {
     let text = "-A -f 1\n-a -f 1 -r 10.0.0.1:80 -m\n-A -f 2\n-a -f 2 -r 10.0.0.2:80 -m\n";
-    let (definition, _) = read(ipvsadm, text);
-    let ports: Vec<_> = definition.services.iter().map(|s| (s.mode, backends(s).servers[0].port)).collect();
+    let (config, _) = read(ipvsadm, text);
+    let ports: Vec<_> = config.services.iter().map(|s| (s.mode, backends(s).servers[0].port)).collect();
     assert_eq!(ports, [(Mode::Shared, None), (Mode::Off, Some(80))]);
 }
 
@@ -414,8 +415,8 @@ fn fwmark_service_uses_virtual_server_protocol() {
         let text = format!(
             "virtual_server fwmark 3 {{\nprotocol {written}\nops\nlb_kind DR\nreal_server 10.0.0.1 53 {{\n}}\n}}\n"
         );
-        let (definition, told) = read(keepalived, &text);
-        let service = &definition.services[0];
+        let (config, told) = read(keepalived, &text);
+        let service = &config.services[0];
         assert_eq!((service.protocols.as_slice(), service.mode), (&[protocol][..], Mode::Shared));
         assert_eq!((backends(service).flags.len(), told.as_str()), (1, ""));
     }
@@ -430,8 +431,8 @@ fn drops_flags_that_keepalived_ignores() {
         ("lb_algo mh\nmh-port", 1, 0),
         ("protocol TCP\nops", 0, 0),
     ] {
-        let (definition, told) = read(keepalived, &virtual_server(written, ""));
-        let found = (backends(&definition.services[0]).flags.len(), told.lines().count());
+        let (config, told) = read(keepalived, &virtual_server(written, ""));
+        let found = (backends(&config.services[0]).flags.len(), told.lines().count());
         assert_eq!(found, (flags, notes), "{written}: {told}");
     }
 }
@@ -472,8 +473,8 @@ fn failure_detection_time_matches_keepalived() {
 #[test]
 fn drops_parts_that_the_parser_rejects() {
     let broken = "HTTP_GET {\nurl {\npath \"no path\"\n}\n}";
-    let (definition, told) = read(keepalived, &virtual_server("", broken));
-    assert_eq!(backends(&definition.services[0]).check, None);
+    let (config, told) = read(keepalived, &virtual_server("", broken));
+    assert_eq!(backends(&config.services[0]).check, None);
     assert!(told.starts_with("f:1: the check of the service http had to be dropped: "), "{told}");
 }
 
@@ -489,8 +490,8 @@ fn truncates_services_beyond_the_limit() {
         )
     };
     let table: String = (0..20_000).map(one).collect();
-    let (definition, told) = read(ipvsadm, &table);
-    assert_eq!((definition.services.len(), told.lines().count()), (64, 1), "{told}");
+    let (config, told) = read(ipvsadm, &table);
+    assert_eq!((config.services.len(), told.lines().count()), (64, 1), "{told}");
 }
 
 #[test]
@@ -509,9 +510,8 @@ fn imports_inhibit_on_failure() {
         ("lb_algo rr\ninhibit_on_failure", "inhibit_on_failure off", false),
         ("lb_algo wlc", "", false),
     ] {
-        let (definition, _) =
-            read(keepalived, &virtual_server(settings, &format!("{real}\nTCP_CHECK {{\n}}")));
-        assert_eq!(backends(&definition.services[0]).inhibit_on_failure, keeps, "{settings} {real}");
+        let (config, _) = read(keepalived, &virtual_server(settings, &format!("{real}\nTCP_CHECK {{\n}}")));
+        assert_eq!(backends(&config.services[0]).inhibit_on_failure, keeps, "{settings} {real}");
     }
 }
 

@@ -19,8 +19,8 @@ fn imports_match_golden_files() {
         let name = source.file_name().unwrap().to_string_lossy().into_owned();
         let imported = if name.ends_with(".ipvsadm") { ipvsadm(&text) } else { keepalived(&text) };
         let imported = imported.unwrap_or_else(|faults| panic!("{}", faults.at(&name)));
-        let definition = onemac_config::parse(&name, &imported.yaml);
-        assert!(definition.is_ok(), "{name}: {}\n{}", definition.unwrap_err(), imported.yaml);
+        let config = onemac_config::parse(&name, &imported.yaml);
+        assert!(config.is_ok(), "{name}: {}\n{}", config.unwrap_err(), imported.yaml);
         let mut notes = String::new();
         let mut tell = |title: &str, list: &[Note]| {
             writeln!(notes, "{title}:").unwrap();

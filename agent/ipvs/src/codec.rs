@@ -111,7 +111,7 @@ pub(crate) fn change(change: &Change) -> Message {
 }
 
 /// Builds a request for the destinations of a service.
-pub(crate) fn destinations_of(key: &Key) -> Message {
+pub(crate) fn get_destinations(key: &Key) -> Message {
     Message::new(command::GET_DEST, |w| w.nested(SERVICE, |w| write_key(w, key)))
 }
 

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::table::{Destination, Key, Present, Service, Usage};
+use crate::table::{Destination, Key, Service, ServiceState, Usage};
 
 /// A single change to the table. Each corresponds to an ipvsadm command (see [`crate::command`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,19 +31,19 @@ pub enum Change {
 
 /// The keys of desired services that already exist but belong to other software.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Foreign(pub Vec<Key>);
+pub struct ForeignServices(pub Vec<Key>);
 
 /// Returns the changes that make the table contain the `wanted` services and no other services from `own`.
 ///
 /// # Errors
 ///
-/// Returns [`Foreign`] if other software has already created one of the wanted services. In that case, no changes may
+/// Returns [`ForeignServices`] if other software has already created one of the wanted services. In that case, no changes may
 /// be applied.
 pub fn difference(
-    present: &[Present],
+    present: &[ServiceState],
     wanted: &[Service],
     own: &BTreeSet<Key>,
-) -> Result<Vec<Change>, Foreign> {
+) -> Result<Vec<Change>, ForeignServices> {
     let found = |key: Key| present.iter().find(|present| present.service.key == key);
     let foreign: Vec<Key> = wanted
         .iter()
@@ -51,7 +51,7 @@ pub fn difference(
         .filter(|key| !own.contains(key) && found(*key).is_some())
         .collect();
     if !foreign.is_empty() {
-        return Err(Foreign(foreign));
+        return Err(ForeignServices(foreign));
     }
     let mut changes = Vec::new();
     for service in wanted {
@@ -75,7 +75,7 @@ pub fn difference(
     Ok(changes)
 }
 
-fn edit(present: &Present, wanted: &Service, changes: &mut Vec<Change>) {
+fn edit(present: &ServiceState, wanted: &Service, changes: &mut Vec<Change>) {
     let key = wanted.key;
     let bare = |service: &Service| Service { destinations: Vec::new(), ..service.clone() };
     if bare(&present.service) != bare(wanted) {

@@ -12,5 +12,5 @@ mod difference;
 mod socket;
 pub mod table;
 
-pub use difference::{Change, Foreign, difference};
+pub use difference::{Change, ForeignServices, difference};
 pub use socket::{Error, Ipvs};

@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use crate::attributes::{Reader, Writer};
 use crate::codec::{self, Message, command};
 use crate::difference::Change;
-use crate::table::{Key, Present, SyncDaemon, Timeouts};
+use crate::table::{Key, ServiceState, SyncDaemon, Timeouts};
 
 /// An error from IPVS or from the netlink socket.
 #[derive(Debug, thiserror::Error)]
@@ -71,9 +71,9 @@ impl Ipvs {
         socket.connect(&SocketAddr::new(0, 0)).map_err(failed)?;
         let mut ipvs = Ipvs { socket, family: CONTROL, sequence: 0 };
         let ask = Message::new(GET_FAMILY, |w: &mut Writer| w.text(FAMILY_NAME, "IPVS"));
-        let answers = match ipvs.ask(&ask, 0) {
+        let answers = match ipvs.request(&ask, 0) {
             Err(Failure::Kernel(Errno::ENOENT)) => return Err(Error::NoIpvs),
-            other => other.map_err(|failure| failure.of("look up the IPVS netlink family"))?,
+            other => other.map_err(|failure| failure.into_error("look up the IPVS netlink family"))?,
         };
         let family = answers.first().and_then(|attributes| Reader(attributes).u16(FAMILY_ID));
         ipvs.family = family.ok_or(Error::NoIpvs)?;
@@ -81,24 +81,24 @@ impl Ipvs {
     }
 
     /// Reads the whole table, including traffic counters.
-    pub fn table(&mut self) -> Result<Vec<Present>, Error> {
-        let failed = |failure: Failure| failure.of("list the virtual services");
-        let all = self.ask(&Message::new(command::GET_SERVICE, |_| {}), DUMP).map_err(failed)?;
+    pub fn table(&mut self) -> Result<Vec<ServiceState>, Error> {
+        let failed = |failure: Failure| failure.into_error("list the virtual services");
+        let all = self.request(&Message::new(command::GET_SERVICE, |_| {}), DUMP).map_err(failed)?;
         let mut table = Vec::new();
         for (mut service, traffic) in all.iter().filter_map(|attributes| codec::read_service(attributes)) {
             let key = service.key;
-            let servers = self.ask(&codec::destinations_of(&key), DUMP).map_err(failed)?;
+            let servers = self.request(&codec::get_destinations(&key), DUMP).map_err(failed)?;
             let servers = servers.iter().filter_map(|a| codec::read_destination(a, key.is_ipv6()));
             let (destinations, usage) = servers.unzip();
             service.destinations = destinations;
-            table.push(Present { service, traffic, usage });
+            table.push(ServiceState { service, traffic, usage });
         }
         Ok(table)
     }
 
     /// Applies a single change.
-    pub fn change(&mut self, change: &Change) -> Result<(), Error> {
-        match (self.ask(&codec::change(change), ACK), change) {
+    pub fn apply(&mut self, change: &Change) -> Result<(), Error> {
+        match (self.request(&codec::change(change), ACK), change) {
             (Ok(_), _) => Ok(()),
             (Err(Failure::Kernel(Errno::ENOENT)), Change::AddService(s) | Change::EditService(s)) => {
                 Err(Error::NoScheduler(s.scheduler.clone()))
@@ -118,7 +118,7 @@ impl Ipvs {
         let there: BTreeMap<Key, ()> = self.table()?.iter().map(|p| (p.service.key, ())).collect();
         let mut removed = Vec::new();
         for key in keys.into_iter().filter(|key| there.contains_key(key)) {
-            self.change(&Change::DeleteService(key))?;
+            self.apply(&Change::DeleteService(key))?;
             removed.push(key);
         }
         Ok(removed)
@@ -126,36 +126,36 @@ impl Ipvs {
 
     /// Lists the running synchronisation daemons.
     pub fn sync_daemons(&mut self) -> Result<Vec<SyncDaemon>, Error> {
-        let all = self.ask(&Message::new(command::GET_DAEMON, |_| {}), DUMP);
-        let all = all.map_err(|failure| failure.of("list the synchronisation daemons"))?;
+        let all = self.request(&Message::new(command::GET_DAEMON, |_| {}), DUMP);
+        let all = all.map_err(|failure| failure.into_error("list the synchronisation daemons"))?;
         Ok(all.iter().filter_map(|attributes| codec::read_daemon(attributes)).collect())
     }
 
     /// Starts a synchronisation daemon.
     pub fn start_sync_daemon(&mut self, daemon: &SyncDaemon) -> Result<(), Error> {
-        self.tell(&codec::sync_daemon(command::NEW_DAEMON, daemon), || daemon.to_string())
+        self.execute(&codec::sync_daemon(command::NEW_DAEMON, daemon), || daemon.to_string())
     }
 
     /// Stops the daemon with this role.
     pub fn stop_sync_daemon(&mut self, daemon: &SyncDaemon) -> Result<(), Error> {
         let what = || daemon.to_string().replace("start", "stop");
-        self.tell(&codec::sync_daemon(command::DEL_DAEMON, daemon), what)
+        self.execute(&codec::sync_daemon(command::DEL_DAEMON, daemon), what)
     }
 
     /// Reads the connection timeouts.
     pub fn timeouts(&mut self) -> Result<Timeouts, Error> {
-        let answers = self.ask(&Message::new(command::GET_CONFIG, |_| {}), 0);
-        let answers = answers.map_err(|failure| failure.of("read the timeouts"))?;
+        let answers = self.request(&Message::new(command::GET_CONFIG, |_| {}), 0);
+        let answers = answers.map_err(|failure| failure.into_error("read the timeouts"))?;
         Ok(answers.first().map(|attributes| codec::read_timeouts(attributes)).unwrap_or_default())
     }
 
     /// Sets the connection timeouts. A value of 0 leaves that timeout unchanged.
     pub fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), Error> {
-        self.tell(&codec::timeouts(timeouts), || timeouts.to_string())
+        self.execute(&codec::timeouts(timeouts), || timeouts.to_string())
     }
 
-    fn tell(&mut self, message: &Message, what: impl FnOnce() -> String) -> Result<(), Error> {
-        match self.ask(message, ACK) {
+    fn execute(&mut self, message: &Message, what: impl FnOnce() -> String) -> Result<(), Error> {
+        match self.request(message, ACK) {
             Ok(_) => Ok(()),
             Err(Failure::Kernel(errno)) => Err(Error::Refused { what: what(), errno }),
             Err(Failure::Socket(e)) => Err(Error::Socket("communicate with IPVS", e)),
@@ -163,7 +163,7 @@ impl Ipvs {
     }
 
     /// Sends a message and returns the attributes of all replies.
-    fn ask(&mut self, message: &Message, flags: u16) -> Result<Vec<Vec<u8>>, Failure> {
+    fn request(&mut self, message: &Message, flags: u16) -> Result<Vec<Vec<u8>>, Failure> {
         self.sequence = self.sequence.wrapping_add(1);
         let length = u32::try_from(HEADERS + message.attributes.len()).unwrap_or(u32::MAX);
         let mut bytes = Vec::with_capacity(HEADERS + message.attributes.len());
@@ -210,7 +210,7 @@ enum Failure {
 }
 
 impl Failure {
-    fn of(self, what: &'static str) -> Error {
+    fn into_error(self, what: &'static str) -> Error {
         match self {
             Failure::Kernel(errno) => Error::Socket(what, errno.into()),
             Failure::Socket(error) => Error::Socket(what, error),

@@ -161,7 +161,7 @@ pub enum Tunnel {
 
 /// The current state of a service in the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Present {
+pub struct ServiceState {
     /// The service, with its destinations.
     pub service: Service,
     /// The service's traffic counters.

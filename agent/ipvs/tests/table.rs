@@ -98,7 +98,7 @@ fn both(ours: &Netns, typed: &Netns, wanted: &[Service], own: &BTreeSet<Key>) ->
     let changes = ours.within(|| {
         let mut ipvs = Ipvs::open()?;
         let changes = difference(&ipvs.table()?, wanted, own).unwrap();
-        changes.iter().try_for_each(|change| ipvs.change(change))?;
+        changes.iter().try_for_each(|change| ipvs.apply(change))?;
         Ok(changes)
     })?;
     for change in &changes {
@@ -176,13 +176,13 @@ fn sync_daemons_timeouts_and_errors() -> Result<()> {
         ensure!((set.tcp, set.udp) == (700, 70) && set.tcp_fin > 0, "{set:?}");
 
         let key = Key::Mark { mark: 1, ipv6: false };
-        let unknown = ipvs.change(&Change::AddService(service(key, "fastest", Vec::new())));
+        let unknown = ipvs.apply(&Change::AddService(service(key, "fastest", Vec::new())));
         ensure!(matches!(unknown, Err(Error::NoScheduler(name)) if name == "fastest"));
-        ipvs.change(&Change::AddService(service(key, "rr", Vec::new())))?;
-        let again = ipvs.change(&Change::AddService(service(key, "rr", Vec::new()))).unwrap_err().to_string();
+        ipvs.apply(&Change::AddService(service(key, "rr", Vec::new())))?;
+        let again = ipvs.apply(&Change::AddService(service(key, "rr", Vec::new()))).unwrap_err().to_string();
         ensure!(again.starts_with("the kernel rejected `ipvsadm -A -f 1 -s rr`"), "{again}");
-        ipvs.change(&Change::DeleteService(key))?;
-        ipvs.change(&Change::DeleteService(key))?;
+        ipvs.apply(&Change::DeleteService(key))?;
+        ipvs.apply(&Change::DeleteService(key))?;
         Ok(())
     })
 }

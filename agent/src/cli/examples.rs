@@ -177,7 +177,7 @@ pub(crate) const RELATED: &[(&str, &[&str])] = &[
 ];
 
 /// Formats the examples for a command, one per line.
-pub(crate) fn of(command: &str) -> Option<String> {
+pub(crate) fn for_command(command: &str) -> Option<String> {
     let (_, examples) = EXAMPLES.iter().find(|(name, _)| *name == command)?;
     Some(examples.iter().map(|(line, about)| format!("  # {about}\n  {line}\n")).collect())
 }
@@ -186,7 +186,7 @@ pub(crate) fn of(command: &str) -> Option<String> {
 pub fn command() -> Command {
     let mut all = Cli::command();
     for (words, _) in EXAMPLES {
-        let text = format!("Examples:\n{}", of(words).unwrap_or_default());
+        let text = format!("Examples:\n{}", for_command(words).unwrap_or_default());
         let mut words = words.split(' ');
         all = match (words.next(), words.next()) {
             (Some(first), Some(second)) => {
@@ -220,7 +220,7 @@ mod tests {
                 false => below.iter().map(|name| format!("{} {name}", command.get_name())).collect(),
             };
             for name in names {
-                assert!(of(&name).is_some(), "{name} has no example");
+                assert!(for_command(&name).is_some(), "{name} has no example");
             }
         }
         for (name, examples) in EXAMPLES {

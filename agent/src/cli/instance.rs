@@ -18,32 +18,32 @@ pub fn matches(command: Command, defaults: [&str; 2]) -> ArgMatches {
     let matches = command.get_matches_mut();
     let levels = std::iter::successors(Some(&matches), |matches| Some(matches.subcommand()?.1));
     let run_dir = levels.last().and_then(|last| last.try_get_one::<PathBuf>("run_dir").ok()?);
-    if let Err(why) = instance::choose(name.as_deref(), run_dir.map(PathBuf::as_path)) {
+    if let Err(why) = instance::select(name.as_deref(), run_dir.map(PathBuf::as_path)) {
         command.error(ErrorKind::ValueValidation, why).exit();
     }
     matches
 }
 
-fn with_defaults(command: Command, [definition, run_dir]: [&str; 2], name: &str) -> Command {
+fn with_defaults(command: Command, [config, run_dir]: [&str; 2], name: &str) -> Command {
     let replace = |arg: Arg| match arg.get_default_values() {
-        [default] if default == definition => arg.default_value(&*format!("/etc/onemac/{name}.yaml").leak()),
+        [default] if default == config => arg.default_value(&*format!("/etc/onemac/{name}.yaml").leak()),
         [default] if default == run_dir => arg.default_value(&*format!("{run_dir}@{name}").leak()),
         _ => arg,
     };
-    command.mut_args(replace).mut_subcommands(|below| with_defaults(below, [definition, run_dir], name))
+    command.mut_args(replace).mut_subcommands(|below| with_defaults(below, [config, run_dir], name))
 }
 
 #[cfg(test)]
 mod tests {
     use clap::FromArgMatches;
 
-    use super::super::{Cli, DEFAULT_DEFINITION, DEFAULT_RUN_DIR, examples};
+    use super::super::{Cli, DEFAULT_CONFIG, DEFAULT_RUN_DIR, examples};
     use super::*;
 
     #[test]
     fn instance_changes_default_config_and_run_dir() {
         let parsed = |line: &str| {
-            let command = with_defaults(examples::command(), [DEFAULT_DEFINITION, DEFAULT_RUN_DIR], "dmz");
+            let command = with_defaults(examples::command(), [DEFAULT_CONFIG, DEFAULT_RUN_DIR], "dmz");
             format!("{:?}", Cli::from_arg_matches(&command.get_matches_from(line.split(' '))).unwrap())
         };
         for line in ["onemac run --instance dmz", "onemac -i dmz apply"] {

@@ -32,17 +32,17 @@ pub struct Cli {
     pub command: Command,
     /// Select one of several agents on this host; changes the default paths to /etc/onemac/NAME.yaml and
     /// /run/onemac@NAME.
-    #[arg(long, short, global = true, value_name = "NAME", value_parser = crate::config::instance::name)]
+    #[arg(long, short, global = true, value_name = "NAME", value_parser = crate::config::instance::parse_name)]
     pub instance: Option<String>,
 }
 
 /// Parses the command line, and exits the process if it is invalid.
 pub fn matches() -> clap::ArgMatches {
-    instance::matches(examples::command(), [DEFAULT_DEFINITION, DEFAULT_RUN_DIR])
+    instance::matches(examples::command(), [DEFAULT_CONFIG, DEFAULT_RUN_DIR])
 }
 
 /// Path of the config file used by the packaged systemd unit.
-const DEFAULT_DEFINITION: &str = "/etc/onemac/cluster.yaml";
+const DEFAULT_CONFIG: &str = "/etc/onemac/cluster.yaml";
 
 static VERSION: LazyLock<String> = LazyLock::new(messages::version_text);
 
@@ -88,7 +88,7 @@ pub enum Command {
     /// behind.
     Run {
         /// The config file.
-        #[arg(long, value_name = "FILE", default_value = DEFAULT_DEFINITION)]
+        #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG)]
         config: PathBuf,
         /// This host's name in the configuration; defaults to the hostname.
         #[arg(long, value_name = "NAME")]
@@ -103,7 +103,7 @@ pub enum Command {
     /// Validate a config file and print all errors.
     Check {
         /// The config file.
-        #[arg(default_value = DEFAULT_DEFINITION)]
+        #[arg(default_value = DEFAULT_CONFIG)]
         file: PathBuf,
     },
     /// Print the JSON Schema of the config file, for completion and validation in editors.
@@ -111,7 +111,7 @@ pub enum Command {
     /// Show the nftables rules, interfaces and sysctls that the agent would set up. Does not need root.
     Plan {
         /// The config file.
-        #[arg(default_value = DEFAULT_DEFINITION)]
+        #[arg(default_value = DEFAULT_CONFIG)]
         file: PathBuf,
         /// The host to show the plan for.
         #[arg(long, value_name = "NAME")]
@@ -313,7 +313,7 @@ pub enum Command {
     /// such a file manually and run `onemac reload`.
     Apply {
         /// The config file.
-        #[arg(default_value = DEFAULT_DEFINITION)]
+        #[arg(default_value = DEFAULT_CONFIG)]
         file: PathBuf,
         /// Accept the configuration even if no host would be serving with it.
         #[arg(long)]
@@ -417,7 +417,7 @@ pub enum Backend {
         weight: u16,
         /// Selects the service.
         #[command(flatten)]
-        of: OfService,
+        of: BackendServiceArgs,
     },
     /// Drain a real server: send it no new connections and keep its existing ones.
     Drain {
@@ -428,7 +428,7 @@ pub enum Backend {
         wait: bool,
         /// Selects the service.
         #[command(flatten)]
-        of: OfService,
+        of: BackendServiceArgs,
     },
     /// Add a real server, or restore one that was removed.
     Add {
@@ -439,7 +439,7 @@ pub enum Backend {
         weight: u16,
         /// Selects the service.
         #[command(flatten)]
-        of: OfService,
+        of: BackendServiceArgs,
     },
     /// Remove a real server; its existing connections are kept until they close.
     Remove {
@@ -447,19 +447,19 @@ pub enum Backend {
         server: String,
         /// Selects the service.
         #[command(flatten)]
-        of: OfService,
+        of: BackendServiceArgs,
     },
     /// Undo all runtime changes and return to the real servers in the configuration.
     Reset {
         /// Selects the service.
         #[command(flatten)]
-        of: OfService,
+        of: BackendServiceArgs,
     },
 }
 
 /// The service that a real server belongs to.
 #[derive(Debug, Args)]
-pub struct OfService {
+pub struct BackendServiceArgs {
     /// The service; optional if only one service has real servers.
     #[arg(long, value_name = "NAME")]
     pub service: Option<String>,
@@ -475,7 +475,7 @@ pub enum Realserver {
     Plan {
         /// Selects the service.
         #[command(flatten)]
-        of: ServiceOf,
+        of: RealserverServiceArgs,
         /// The real server's address; defaults to the one configured on this machine.
         #[arg(long, value_name = "ADDRESS")]
         server: Option<IpAddr>,
@@ -484,21 +484,21 @@ pub enum Realserver {
     Apply {
         /// Selects the service.
         #[command(flatten)]
-        of: ServiceOf,
+        of: RealserverServiceArgs,
     },
     /// Undo what `apply` did for the service.
     Clean {
         /// Selects the service.
         #[command(flatten)]
-        of: ServiceOf,
+        of: RealserverServiceArgs,
     },
 }
 
 /// A service in a config file.
 #[derive(Args, Debug)]
-pub struct ServiceOf {
+pub struct RealserverServiceArgs {
     /// The config file.
-    #[arg(default_value = DEFAULT_DEFINITION)]
+    #[arg(default_value = DEFAULT_CONFIG)]
     pub file: PathBuf,
     /// The service.
     #[arg(long, value_name = "NAME")]

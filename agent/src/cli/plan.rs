@@ -5,11 +5,11 @@ mod short;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use onemac_config::{Definition, Host};
-use onemac_decisions::for_core::table;
+use onemac_config::{ClusterConfig, Host};
+use onemac_decisions::core_config::table;
 use onemac_rules::model::{Chain, Ruleset};
 use onemac_rules::sysctl::{self, Sysctl};
-use onemac_rules::{Forwarding, Wanted, joined_group, ruleset, shared_device_mac};
+use onemac_rules::{DesiredState, Forwarding, joined_group, macvlan_mac, ruleset};
 use serde::Serialize;
 
 use crate::config::setup;
@@ -82,62 +82,62 @@ pub struct Setting {
 
 /// Returns the plan for `host`. `wanted` is the part of the desired state that does not depend on which hosts are
 /// alive.
-pub fn plan(definition: &Definition, host: &Host, alive: Vec<String>, wanted: Wanted) -> Plan {
+pub fn plan(config: &ClusterConfig, host: &Host, alive: Vec<String>, wanted: DesiredState) -> Plan {
     let owned_of = |service: &str| -> Vec<u32> {
         match alive.contains(&host.name) {
-            true => table(definition, service, &alive).slices_of(&host.name).collect(),
+            true => table(config, service, &alive).slices_of(&host.name).collect(),
             false => Vec::new(),
         }
     };
     let owned: BTreeMap<String, Vec<u32>> =
         wanted.services.iter().map(|s| (s.name.clone(), owned_of(&s.name))).collect();
     let services = wanted.services.iter().map(|s| s.owning(owned[&s.name].iter().copied())).collect();
-    let has = |v4: bool| definition.vips.iter().any(|vip| vip.is_ipv4() == v4);
-    let mut settings = sysctl::of(&wanted, true);
+    let has = |v4: bool| config.vips.iter().any(|vip| vip.is_ipv4() == v4);
+    let mut settings = sysctl::required_for(&wanted, true);
     if wanted.forwards.iter().any(|forward| forward.method == Forwarding::Nat) {
         // The agent also sets these on the interfaces that lead to its real servers.
         settings.extend(sysctl::forwarding([host.interface.as_str()], has(true), has(false)));
     }
     let addresses =
         |of: &[IpAddr]| of.iter().map(|address| format!("{address}/{}", host_prefix(address))).collect();
-    let rules = ruleset(&Wanted { services, ..wanted.clone() });
+    let rules = ruleset(&DesiredState { services, ..wanted.clone() });
     Plan {
-        cluster: definition.cluster.clone(),
+        cluster: config.cluster.clone(),
         host: host.name.clone(),
         alive,
         link: Link {
-            name: wanted.shared.clone(),
+            name: wanted.macvlan.clone(),
             kind: "macvlan",
             on: host.interface.clone(),
-            mac: definition.mac.to_string(),
-            own_mac: shared_device_mac(wanted.cluster_mac).to_string(),
+            mac: config.mac.to_string(),
+            own_mac: macvlan_mac(wanted.cluster_mac).to_string(),
             group: joined_group(wanted.cluster_mac).map(|group| group.to_string()),
-            addresses: addresses(&definition.vips),
+            addresses: addresses(&config.vips),
         },
         gateway: wanted.gateway.as_ref().map(|gateway| Link {
-            name: gateway.shared.clone(),
+            name: gateway.macvlan.clone(),
             kind: "macvlan",
-            on: gateway.device.clone(),
+            on: gateway.interface.clone(),
             mac: gateway.mac.to_string(),
             own_mac: gateway.mac.to_string(),
             group: None,
             addresses: addresses(&gateway.addresses),
         }),
         sysctls: settings.iter().map(setting).collect(),
-        slices: definition.slices,
+        slices: config.slices,
         owned: owned.get(setup::DEFAULT_SERVICE).cloned().unwrap_or_default(),
         services: owned,
         hooks: hooks(&rules),
         nft: rules.to_nft(),
-        forwarded_by: engine::told(definition),
-        ipvs: virtual_services::defined(definition),
-        synchronisation: definition
+        forwarded_by: engine::describe_all(config),
+        ipvs: virtual_services::from_config(config),
+        synchronisation: config
             .sync
             .iter()
             .flat_map(synchronisation::daemons)
             .map(|daemon| daemon.to_string())
             .collect(),
-        timeouts: definition.ipvs_timeouts.as_ref().map(|of| timeouts::named(of).to_string()),
+        timeouts: config.ipvs_timeouts.as_ref().map(|of| timeouts::from_config(of).to_string()),
     }
 }
 

@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::sync::OnceLock;
 
-use onemac_config::{Definition, Engine, GATEWAY_DEVICE, SHARED_DEVICE, is_agents_device};
+use onemac_config::{ClusterConfig, Engine, GATEWAY_INTERFACE, VIP_INTERFACE, is_agent_interface};
 use onemac_rules::TABLE;
 use onemac_rules::netlink::{Error, Netfilter};
 
@@ -25,7 +25,7 @@ pub struct Names {
     /// Name of the nftables tables.
     pub table: String,
     /// Name of the interface that holds the VIPs.
-    pub shared: String,
+    pub vip_interface: String,
     /// Name of the interface that holds the real servers' gateway address.
     pub gateway: String,
     /// The suffix `-NAME`, or an empty string for the unnamed instance.
@@ -33,27 +33,27 @@ pub struct Names {
 }
 
 impl Names {
-    fn of(name: Option<&str>) -> Self {
+    fn for_instance(name: Option<&str>) -> Self {
         let suffix = name.map(|name| format!("-{name}")).unwrap_or_default();
         let unit = name.map_or("onemac".into(), |name| format!("onemac@{name}"));
-        let [table, shared, gateway] =
-            [TABLE, SHARED_DEVICE, GATEWAY_DEVICE].map(|it| format!("{it}{suffix}"));
-        Names { unit, table, shared, gateway, suffix }
+        let [table, vip_interface, gateway] =
+            [TABLE, VIP_INTERFACE, GATEWAY_INTERFACE].map(|it| format!("{it}{suffix}"));
+        Names { unit, table, vip_interface, gateway, suffix }
     }
 
     /// Returns whether the interface with this name belongs to another instance.
-    pub fn is_others(&self, device: &str) -> bool {
-        is_agents_device(device) && device != self.shared && device != self.gateway
+    pub fn belongs_to_other_instance(&self, device: &str) -> bool {
+        is_agent_interface(device) && device != self.vip_interface && device != self.gateway
     }
 }
 
 /// Returns the names of this process's instance.
 pub fn names() -> &'static Names {
-    NAMES.get_or_init(|| Names::of(None))
+    NAMES.get_or_init(|| Names::for_instance(None))
 }
 
 /// Validates an instance name.
-pub fn name(text: &str) -> std::result::Result<String, String> {
+pub fn parse_name(text: &str) -> std::result::Result<String, String> {
     let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     match (1..=NAME_MAX).contains(&text.len()) && text.chars().all(fits) {
         true => Ok(text.into()),
@@ -63,51 +63,51 @@ pub fn name(text: &str) -> std::result::Result<String, String> {
 
 /// Selects the instance for this process. The run directory must be named `onemac@NAME`, so that a command cannot
 /// combine the files of one instance with the interfaces of another.
-pub fn choose(named: Option<&str>, run_dir: Option<&Path>) -> std::result::Result<(), String> {
+pub fn select(named: Option<&str>, run_dir: Option<&Path>) -> std::result::Result<(), String> {
     let of_dir = run_dir.map(|dir| dir.file_name()?.to_str()?.strip_prefix("onemac@"));
-    let chosen = of_dir.unwrap_or(named).map(name).transpose()?;
+    let chosen = of_dir.unwrap_or(named).map(parse_name).transpose()?;
     match named {
         Some(named) if chosen.as_deref() != Some(named) => {
             Err(format!("the run directory of instance {named} must be named onemac@{named}"))
         }
         _ => NAMES
-            .set(Names::of(chosen.as_deref()))
+            .set(Names::for_instance(chosen.as_deref()))
             .map_err(|_| "the instance has already been selected".into()),
     }
 }
 
 /// Opens a netfilter connection for this instance's tables.
-pub fn rules() -> std::result::Result<Netfilter, Error> {
-    Ok(Netfilter::open()?.named(&names().table))
+pub fn open_netfilter() -> std::result::Result<Netfilter, Error> {
+    Ok(Netfilter::open()?.with_table_name(&names().table))
 }
 
 /// Returns the names of all interfaces that agents have created on this host, including those left behind by a killed
 /// agent.
-pub fn devices() -> Vec<String> {
+pub fn agent_interfaces() -> Vec<String> {
     let Ok(all) = nix::net::if_::if_nameindex() else { return Vec::new() };
     let names = all.iter().map(|device| device.name().to_string_lossy().into_owned());
-    names.filter(|name| is_agents_device(name)).collect()
+    names.filter(|name| is_agent_interface(name)).collect()
 }
 
 /// Returns whether another instance has interfaces on this host.
-pub fn has_others() -> bool {
-    devices().iter().any(|device| names().is_others(device))
+pub fn other_instances_exist() -> bool {
+    agent_interfaces().iter().any(|device| names().belongs_to_other_instance(device))
 }
 
 /// Returns a message saying which agent owns an interface and how to remove the interface.
-pub fn whose(device: &str) -> String {
+pub fn describe_owner(device: &str) -> String {
     let name = device.split_once('-').map(|(_, name)| name);
     let (unit, flag) =
-        (Names::of(name).unit, name.map(|name| format!(" --instance {name}")).unwrap_or_default());
+        (Names::for_instance(name).unit, name.map(|name| format!(" --instance {name}")).unwrap_or_default());
     format!(
         "{device} is in use by the agent {unit} (if that agent has been stopped permanently, run `onemac clean{flag}`)"
     )
 }
 
 /// Rejects IPVS for named instances, because its firewall marks, timeouts and sync daemons are global to the host.
-pub fn refuse_ipvs(definition: &Definition) -> Result<()> {
-    let mut services = definition.services.iter();
-    match services.find(|s| s.backends.as_ref().is_some_and(|b| b.forwarded_by() == Engine::Ipvs)) {
+pub fn check_ipvs_allowed(config: &ClusterConfig) -> Result<()> {
+    let mut services = config.services.iter();
+    match services.find(|s| s.backends.as_ref().is_some_and(|b| b.effective_engine() == Engine::Ipvs)) {
         Some(service) if !names().suffix.is_empty() => Err(usage!(
             "service {} needs IPVS, which only the default instance (without --instance) may use; set `engine: nft`, or \
              run this configuration as the default instance",

@@ -70,7 +70,7 @@ impl Secret {
 
 impl Secrets {
     /// Creates the contents of a file that has only this secret and no `seed` line.
-    pub fn of(secret: Secret) -> Self {
+    pub fn from_secret(secret: Secret) -> Self {
         Secrets { hash_key: secret.hash_key(), first: secret, second: None }
     }
 
@@ -177,7 +177,7 @@ impl Secrets {
 
     /// Adds `new` as the first secret. Returns `None` if there are already two secrets.
     #[must_use]
-    pub fn with(&self, new: Secret) -> Option<Self> {
+    pub fn with_new_secret(&self, new: Secret) -> Option<Self> {
         let second = self.second.is_none().then(|| self.first.clone())?;
         Some(Secrets { first: new, second: Some(second), hash_key: self.hash_key })
     }
@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn seed_key_and_id_are_derived_independently() {
-        let [one, other] = [1, 2].map(|n| Secrets::of(secret(n)));
+        let [one, other] = [1, 2].map(|n| Secrets::from_secret(secret(n)));
         assert_ne!(one.hash_seed(), other.hash_seed());
         assert_ne!(one.keys()[0].gossip[..4], one.hash_seed().to_le_bytes());
         assert_ne!(one.ids()[0].0, one.hash_seed().to_le_bytes());
@@ -307,13 +307,13 @@ mod tests {
 
     #[test]
     fn seed_survives_rotation() {
-        let mut now = Secrets::of(secret(1));
+        let mut now = Secrets::from_secret(secret(1));
         let seed = now.hash_seed();
         assert_eq!(now.to_text(), format!("{}\n", secret(1).to_hex()), "a plain file stays plain");
         for n in 2..5 {
-            let two = now.with(secret(n)).unwrap();
+            let two = now.with_new_secret(secret(n)).unwrap();
             assert_eq!(two.ids(), [secret(n).id(), now.ids()[0]]);
-            assert!(two.with(secret(9)).is_none());
+            assert!(two.with_new_secret(secret(9)).is_none());
             let one = two.without_second().unwrap();
             assert!(one.without_second().is_none());
             for secrets in [&two, &one] {
@@ -329,9 +329,9 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let path = path.path().join("file");
         fs::write(&path, "old").unwrap();
-        Secrets::of(secret(1)).replace(&path).unwrap();
+        Secrets::from_secret(secret(1)).replace(&path).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
-        assert!(Secrets::load(&path).unwrap() == Secrets::of(secret(1)));
+        assert!(Secrets::load(&path).unwrap() == Secrets::from_secret(secret(1)));
     }
 
     #[test]
@@ -342,9 +342,9 @@ mod tests {
         fs::create_dir_all(&kept).unwrap();
         fs::write(&file, "old").unwrap();
         std::os::unix::fs::symlink("file", &link).unwrap();
-        Secrets::of(secret(1)).replace(&link).unwrap();
-        assert!(link.is_symlink() && Secrets::load(&file).unwrap() == Secrets::of(secret(1)));
-        assert!(Secrets::of(secret(1)).replace(&kept).is_err(), "a directory");
+        Secrets::from_secret(secret(1)).replace(&link).unwrap();
+        assert!(link.is_symlink() && Secrets::load(&file).unwrap() == Secrets::from_secret(secret(1)));
+        assert!(Secrets::from_secret(secret(1)).replace(&kept).is_err(), "a directory");
         assert_eq!(fs::read_dir(directory).unwrap().count(), 3);
     }
 }

@@ -6,39 +6,39 @@ use std::io::{self, Read};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use onemac_config::{Definition, Host, Keyword as _, Method, Protocol, Track};
-pub use onemac_decisions::for_core::{DEFAULT_SERVICE, follow, service_at, services, timing};
-use onemac_decisions::for_core::{host_named, is_translated, no_host};
-use onemac_rules::{Affinity, Gateway, MacAddr, Probes, Wanted, gateway_mac};
+use onemac_config::{ClusterConfig, Host, Keyword as _, Method, Protocol, Track};
+pub use onemac_decisions::core_config::{DEFAULT_SERVICE, connection_tracking, service_at, services, timing};
+use onemac_decisions::core_config::{find_host, unknown_host_message, uses_nft_nat};
+use onemac_rules::{Affinity, DesiredState, Gateway, MacAddr, Probes, gateway_mac};
 
 use crate::config::instance::{self, names};
 use crate::config::secret::Secrets;
 use crate::director::forwards::{Hosts, Neighbours};
-use crate::director::{as_client, forwards};
+use crate::director::{client_probe, forwards};
 use crate::kernel::addresses;
 use crate::util::error::{Failure, Result};
 
 /// Maximum size of a config file. The largest possible configuration is a few hundred KiB.
-const DEFINITION_MAX: u64 = 16 << 20;
+const CONFIG_MAX: u64 = 16 << 20;
 
 /// Reads and validates the configuration in `file`. Every command except `check` uses this, so they all accept the same
 /// files.
-pub fn load_definition(file: &Path) -> Result<Definition> {
-    let definition = read_definition(file)?;
-    let idle = definition.not_yet();
+pub fn load_config(file: &Path) -> Result<ClusterConfig> {
+    let config = read_config(file)?;
+    let idle = config.ineffective_keys();
     let idle: Vec<String> = idle.iter().map(|idle| format!("{}: {idle}", file.display())).collect();
-    if idle.is_empty() { Ok(definition) } else { Err(Failure::File(idle.join("\n"))) }
+    if idle.is_empty() { Ok(config) } else { Err(Failure::File(idle.join("\n"))) }
 }
 
 /// Reads and validates a configuration for `check`, which also accepts and reports keys that the agent does not support
 /// yet.
-pub fn read_definition(file: &Path) -> Result<Definition> {
-    let bytes = read_at_most(file, DEFINITION_MAX)
+pub fn read_config(file: &Path) -> Result<ClusterConfig> {
+    let bytes = read_at_most(file, CONFIG_MAX)
         .map_err(|e| usage!("cannot read the config file {}: {e}", file.display()))?;
     let name = file.display().to_string();
     let text = onemac_config::decode(&name, bytes).map_err(|e| Failure::File(e.to_string()))?;
-    let definition = onemac_config::parse(&name, &text).map_err(|e| Failure::File(e.to_string()))?;
-    instance::refuse_ipvs(&definition).map(|()| definition)
+    let config = onemac_config::parse(&name, &text).map_err(|e| Failure::File(e.to_string()))?;
+    instance::check_ipvs_allowed(&config).map(|()| config)
 }
 
 /// Reads a file of at most `max` bytes. Larger files are rejected without being read, because the agent's memory is
@@ -61,67 +61,69 @@ fn read_at_most(file: &Path, max: u64) -> io::Result<Vec<u8>> {
 }
 
 /// Returns the path of the secret file that the configuration refers to.
-pub fn secret_path(file: &Path, definition: &Definition) -> PathBuf {
-    file.parent().unwrap_or(Path::new(".")).join(&definition.secret_file)
+pub fn secret_path(file: &Path, config: &ClusterConfig) -> PathBuf {
+    file.parent().unwrap_or(Path::new(".")).join(&config.secret_file)
 }
 
 /// Returns the host named by `--host`. Without that option, returns the host that matches the machine's hostname or,
 /// failing that, one of its addresses.
-pub fn pick_host<'a>(definition: &'a Definition, wanted: Option<&str>) -> Result<&'a Host> {
+pub fn pick_host<'a>(config: &'a ClusterConfig, wanted: Option<&str>) -> Result<&'a Host> {
     let machine = nix::unistd::gethostname().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
-    let found = host_named(definition, wanted.unwrap_or(&machine));
-    let found = found.or_else(|| by_address(definition).filter(|_| wanted.is_none()));
+    let found = find_host(config, wanted.unwrap_or(&machine));
+    let found = found.or_else(|| by_address(config).filter(|_| wanted.is_none()));
     found.ok_or_else(|| {
         Failure::Usage(match wanted {
-            Some(name) => no_host(definition, &format!("`{name}`")),
-            None => no_host(definition, &format!("has this machine's name `{machine}` (or say --host)")),
+            Some(name) => unknown_host_message(config, &format!("`{name}`")),
+            None => {
+                unknown_host_message(config, &format!("has this machine's name `{machine}` (or say --host)"))
+            }
         })
     })
 }
 
 /// Finds the host by its gossip address, in case this machine has been renamed since the configuration was written.
-fn by_address(definition: &Definition) -> Option<&Host> {
-    let ours: BTreeSet<IpAddr> = addresses::of(None).filter(|ip| !ip.is_loopback()).collect();
-    let mut found = definition.hosts.iter().filter(|host| ours.contains(&host.gossip.ip()));
+fn by_address(config: &ClusterConfig) -> Option<&Host> {
+    let ours: BTreeSet<IpAddr> = addresses::list(None).filter(|ip| !ip.is_loopback()).collect();
+    let mut found = config.hosts.iter().filter(|host| ours.contains(&host.gossip.ip()));
     found.next().filter(|_| found.next().is_none())
 }
 
 /// Resolves a list of host names such as `--alive ns1,ns2`. `None` selects all hosts.
-pub fn alive_hosts(definition: &Definition, alive: Option<&[String]>) -> Result<Vec<String>> {
+pub fn alive_hosts(config: &ClusterConfig, alive: Option<&[String]>) -> Result<Vec<String>> {
     let Some(names) = alive else {
-        return Ok(definition.hosts.iter().map(|h| h.name.clone()).collect());
+        return Ok(config.hosts.iter().map(|h| h.name.clone()).collect());
     };
-    names.iter().map(|n| pick_host(definition, Some(n.trim())).map(|h| h.name.clone())).collect()
+    names.iter().map(|n| pick_host(config, Some(n.trim())).map(|h| h.name.clone())).collect()
 }
 
 /// Returns the services for the kernel ruleset, with no slices accepted yet.
-pub fn kernel_services(definition: &Definition) -> Vec<onemac_rules::Service> {
-    let follow = follow(definition);
+pub fn kernel_services(config: &ClusterConfig) -> Vec<onemac_rules::Service> {
+    let follow = connection_tracking(config);
     let service = |name: String| {
         let tracked = follow.services.contains(&name);
-        let written = definition.service(&name);
+        let written = config.service(&name);
         onemac_rules::Service {
             ports: written
                 .filter(|s| !s.ports.is_empty())
-                .map(|s| if s.takes_all() { Vec::new() } else { ports(s) }),
+                .map(|s| if s.matches_all_traffic() { Vec::new() } else { ports(s) }),
             portless: written
                 .map(|s| s.portless.iter().map(|protocol| (protocol.number(), protocol.as_str())).collect())
                 .unwrap_or_default(),
             vips: written.map(|s| s.vips.clone()).unwrap_or_default(),
             datagrams_tracked: written
-                .is_some_and(|s| matches!(s.track, Track::Always | Track::Sessions) || is_translated(s)),
+                .is_some_and(|s| matches!(s.track, Track::Always | Track::Sessions) || uses_nft_nat(s)),
             sessions: follow.sessions.contains(&name),
             cut: written.is_some_and(|s| s.cut_connections),
-            affinity: affinity(definition, &name),
-            ..onemac_rules::Service::everything(&name, tracked)
+            affinity: affinity(config, &name),
+            ..onemac_rules::Service::catch_all(&name, tracked)
         }
     };
-    services(definition).into_iter().map(service).collect()
+    services(config).into_iter().map(service).collect()
 }
 
 /// Returns the client properties that are hashed to select a slice for `service`.
-pub fn affinity(definition: &Definition, service: &str) -> Affinity {
-    match onemac_decisions::for_core::affinity(definition, service) {
+pub fn affinity(config: &ClusterConfig, service: &str) -> Affinity {
+    match onemac_decisions::core_config::affinity(config, service) {
         onemac_config::Affinity::Client => Affinity::Client,
         onemac_config::Affinity::Network => Affinity::Network,
         onemac_config::Affinity::ClientPort => Affinity::ClientPort,
@@ -129,12 +131,12 @@ pub fn affinity(definition: &Definition, service: &str) -> Affinity {
 }
 
 /// Returns an error message if the service hashes on the client port and no port was given.
-pub fn needs_port(
-    definition: &Definition,
+pub fn require_port(
+    config: &ClusterConfig,
     service: &str,
     port: Option<u16>,
 ) -> std::result::Result<(), String> {
-    match affinity(definition, service) {
+    match affinity(config, service) {
         Affinity::ClientPort if port.is_none() => Err(format!(
             "service {service} has `affinity: client-port`, so the owner depends on the client's port; give \
              it with --port"
@@ -144,34 +146,34 @@ pub fn needs_port(
 }
 
 /// Returns the initial kernel state for this host, in which it accepts no traffic.
-pub fn wanted(definition: &Definition, host: &Host, secrets: &Secrets) -> Wanted {
-    Wanted {
+pub fn initial_state(config: &ClusterConfig, host: &Host, secrets: &Secrets) -> DesiredState {
+    DesiredState {
         table: &names().table,
-        device: host.interface.clone(),
+        interface: host.interface.clone(),
         // Filled in later, when the interface is looked up.
-        device_mac: MacAddr([0; 6]),
+        interface_mac: MacAddr([0; 6]),
         indexes: Default::default(),
-        shared: names().shared.clone(),
+        macvlan: names().vip_interface.clone(),
         second_mask: true,
-        cluster_mac: definition.mac.octets().into(),
-        vips: definition.vips.clone(),
-        prefixes: definition.vip_prefixes.clone(),
-        router: definition.router,
-        slices: definition.slices,
+        cluster_mac: config.mac.octets().into(),
+        vips: config.vips.clone(),
+        prefixes: config.vip_prefixes.clone(),
+        router: config.router,
+        slices: config.slices,
         seed: secrets.hash_seed(),
-        services: kernel_services(definition),
-        forwards: forwards::initial(definition, &Hosts::new(definition, host), &Neighbours::new()),
-        connections: forwards::connections(memory_kib()),
-        gateway: gateway(definition),
-        serves_directors: forwards::among_servers(definition),
-        test_clients: as_client::clients(definition),
-        elsewhere: Default::default(),
+        services: kernel_services(config),
+        forwards: forwards::initial(config, &Hosts::new(config, host), &Neighbours::new()),
+        connections: forwards::max_connections(memory_kib()),
+        gateway: gateway(config),
+        serves_directors: forwards::hosts_are_real_servers(config),
+        test_clients: client_probe::clients(config),
+        remote_connections: Default::default(),
         just_moved: false,
-        inside: Default::default(),
+        internal_interfaces: Default::default(),
         gossip: Some(host.gossip),
-        probes: Some(Probes { port: probe_port(definition), ..Probes::default() }),
+        probes: Some(Probes { port: probe_port(config), ..Probes::default() }),
         lease: None,
-        longest_lease: definition.timing.lease,
+        longest_lease: config.timing.lease,
         // Replaced with a random token when the rules are installed.
         token: Default::default(),
     }
@@ -185,28 +187,27 @@ fn memory_kib() -> u64 {
 }
 
 /// Returns the gateway addresses that real servers send their replies through, and the interface for those addresses.
-pub fn gateway(definition: &Definition) -> Option<Gateway> {
-    let gateways =
-        definition.services.iter().filter_map(|service| service.backends.as_ref()?.gateway.as_ref());
+pub fn gateway(config: &ClusterConfig) -> Option<Gateway> {
+    let gateways = config.services.iter().filter_map(|service| service.backends.as_ref()?.gateway.as_ref());
     let addresses: BTreeSet<IpAddr> = gateways.clone().map(|gateway| gateway.address).collect();
     Some(Gateway {
         // Config validation guarantees that all gateways use the same interface.
-        device: gateways.clone().next()?.interface.clone(),
+        interface: gateways.clone().next()?.interface.clone(),
         // Filled in later, when the interface is looked up.
-        device_mac: MacAddr([0; 6]),
-        shared: names().gateway.clone(),
-        mac: gateway_mac(definition.mac.octets().into()),
+        interface_mac: MacAddr([0; 6]),
+        macvlan: names().gateway.clone(),
+        mac: gateway_mac(config.mac.octets().into()),
         addresses: addresses.into_iter().collect(),
     })
 }
 
 /// Returns the UDP port for delivery probes. This is the gossip port, which firewalls already allow, or the next port
 /// that no service uses. A single probe frame is delivered to all hosts, so they must all use the same port.
-pub fn probe_port(definition: &Definition) -> u16 {
-    let gossip = definition.hosts.iter().map(|host| host.gossip.port()).min().unwrap_or(7946);
+pub fn probe_port(config: &ClusterConfig) -> u16 {
+    let gossip = config.hosts.iter().map(|host| host.gossip.port()).min().unwrap_or(7946);
     let is_free = |port: &u16| {
         let has = |s: &onemac_config::Service| s.ports.iter().any(|r| (r.first..=r.last).contains(port));
-        !definition.services.iter().any(has)
+        !config.services.iter().any(has)
     };
     (gossip..=u16::MAX).chain(1024..gossip).find(is_free).unwrap_or(gossip)
 }
@@ -222,14 +223,14 @@ fn ports(service: &onemac_config::Service) -> Vec<(onemac_rules::Protocol, u16)>
 }
 
 /// Returns the services that have real servers, with their forwarding methods.
-pub fn forwarded(definition: &Definition) -> Vec<(&str, Method)> {
-    let services = definition.services.iter();
+pub fn forwarded_services(config: &ClusterConfig) -> Vec<(&str, Method)> {
+    let services = config.services.iter();
     services.filter_map(|service| Some((service.name.as_str(), service.backends.as_ref()?.method))).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use onemac_decisions::definitions::{Named, needs_restart};
+    use onemac_decisions::configs::{HashedConfig, needs_restart};
 
     use super::*;
 
@@ -242,8 +243,8 @@ mod tests {
             let hosts: Vec<String> = names.split(' ').enumerate().map(host).collect();
             let text =
                 format!("cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{}]\n", hosts.join(", "));
-            let definition = onemac_config::parse("a.yaml", &text).unwrap();
-            host_named(&definition, wanted).map(|host| host.name.clone())
+            let config = onemac_config::parse("a.yaml", &text).unwrap();
+            find_host(&config, wanted).map(|host| host.name.clone())
         };
         for (names, wanted, found) in [
             ("ns1 ns2", "ns1", Some("ns1")),
@@ -265,7 +266,7 @@ mod tests {
         let file = File::create(&path).unwrap();
         // The file is sparse, so it uses no disk space, but reading it would take 1 GiB of memory.
         file.set_len(1 << 30).unwrap();
-        let refused = read_definition(&path).unwrap_err().to_string();
+        let refused = read_config(&path).unwrap_err().to_string();
         file.set_len(3).unwrap();
         let whole = read_at_most(&path, 3).unwrap();
         let longer = read_at_most(&path, 2).is_err();
@@ -280,9 +281,9 @@ mod tests {
     #[test]
     fn config_digest_is_stable() {
         let text = include_str!("../../config/tests/printed.yaml");
-        let definition = onemac_config::parse("printed.yaml", text).unwrap();
+        let config = onemac_config::parse("printed.yaml", text).unwrap();
         let secrets = Secrets::parse(&"0123456789abcdef".repeat(4)).unwrap();
-        let digest = Named::new(definition, secrets.hash_key()).whole.0;
+        let digest = HashedConfig::new(config, secrets.hash_key()).full_id.0;
         assert_eq!(format!("{:032x}", u128::from_be_bytes(digest)), "332115805c0cf7e5052056a2a1af96db");
     }
 

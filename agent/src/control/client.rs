@@ -13,38 +13,39 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 
-use super::{GIVES_UP, socket_path};
+use super::{DEADLINE_HEADER, socket_path};
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
 
 /// Response timeout. An agent that takes longer is hung or suspended.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends a GET request to the agent that uses this run directory.
-pub async fn ask<T: DeserializeOwned>(run_dir: &Path, question: &str) -> Result<T> {
-    understand(run_dir, send(run_dir, Request::get(question), Bytes::new())).await
+pub async fn get<T: DeserializeOwned>(run_dir: &Path, question: &str) -> Result<T> {
+    parse_response(run_dir, send(run_dir, Request::get(question), Bytes::new())).await
 }
 
 /// Sends a command to the agent that uses this run directory.
-pub async fn tell<T: DeserializeOwned>(run_dir: &Path, what: &str, body: &impl Serialize) -> Result<T> {
+pub async fn post<T: DeserializeOwned>(run_dir: &Path, what: &str, body: &impl Serialize) -> Result<T> {
     let body = serde_json::to_vec(body).map_err(Failure::failed)?;
-    let gives_up = (clock::now() + PATIENCE).0;
-    let request = Request::post(what).header("content-type", "application/json").header(GIVES_UP, gives_up);
-    understand(run_dir, send(run_dir, request, body.into())).await
+    let gives_up = (clock::now() + RESPONSE_TIMEOUT).0;
+    let request =
+        Request::post(what).header("content-type", "application/json").header(DEADLINE_HEADER, gives_up);
+    parse_response(run_dir, send(run_dir, request, body.into())).await
 }
 
 /// Guard that ignores SIGPIPE, so that a write returns an error if the agent closes the connection (for example on
 /// restart). Otherwise the signal would kill the command silently.
-struct HangupIsError(Option<SigHandler>);
+struct IgnoreSigpipeGuard(Option<SigHandler>);
 
-impl HangupIsError {
-    fn begin() -> Self {
+impl IgnoreSigpipeGuard {
+    fn new() -> Self {
         // SAFETY: ignoring SIGPIPE does not install a handler.
         Self(unsafe { signal(Signal::SIGPIPE, SigHandler::SigIgn) }.ok())
     }
 }
 
-impl Drop for HangupIsError {
+impl Drop for IgnoreSigpipeGuard {
     fn drop(&mut self) {
         if let Some(former) = self.0 {
             // SAFETY: this restores the previously installed signal action.
@@ -53,11 +54,11 @@ impl Drop for HangupIsError {
     }
 }
 
-async fn understand<T: DeserializeOwned>(
+async fn parse_response<T: DeserializeOwned>(
     run_dir: &Path,
     answer: impl Future<Output = Result<Bytes>>,
 ) -> Result<T> {
-    let asked = tokio::time::timeout(PATIENCE, answer).await;
+    let asked = tokio::time::timeout(RESPONSE_TIMEOUT, answer).await;
     let body = asked.map_err(|_| {
         failed!(
             "the agent in {} is not responding: it is suspended or hung (this host stops accepting VIP traffic when its \
@@ -71,7 +72,7 @@ async fn understand<T: DeserializeOwned>(
 }
 
 async fn send(run_dir: &Path, request: Builder, body: Bytes) -> Result<Bytes> {
-    let _hangup = HangupIsError::begin();
+    let _hangup = IgnoreSigpipeGuard::new();
     let path = socket_path(run_dir);
     let stream = UnixStream::connect(&path).await.map_err(|e| match e.kind() {
         std::io::ErrorKind::PermissionDenied => failed!(

@@ -5,18 +5,18 @@
 
 mod fault;
 
-pub use self::fault::{About, Problem, Warning};
+pub use self::fault::{Problem, Subject, Warning};
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use onemac_core::report::SPEAKS;
-use onemac_core::sight::PerVersion;
+use onemac_core::delivery::PerVersion;
+use onemac_core::report::PROTOCOL_VERSION;
 use serde::{Deserialize, Serialize};
 
 pub use onemac_decisions::commands::AdminCommand;
-pub use onemac_decisions::health::{HELD_OUT, UNTRIED};
+pub use onemac_decisions::health::{HELD_DOWN, NOT_YET_CHECKED};
 pub use onemac_decisions::message::VERSION;
 
 /// Returns the text that `onemac --version` prints after the binary name.
@@ -27,12 +27,12 @@ pub fn version_text() -> String {
     let (release, xdp) =
         (env!("CARGO_PKG_VERSION"), if onemac_xdp::BUILT { "" } else { ", built without XDP" });
     format!(
-        "{release}{xdp}, cluster protocol {SPEAKS}, compatible with the older wire format (protocol {VERSION})"
+        "{release}{xdp}, cluster protocol {PROTOCOL_VERSION}, compatible with the older wire format (protocol {VERSION})"
     )
 }
 
 /// Returns whether a binary with this `--version` text can communicate with the other hosts in the cluster.
-pub fn speaks_ours(version: &str) -> bool {
+pub fn is_compatible_version(version: &str) -> bool {
     version.contains(&format!("(protocol {VERSION})"))
 }
 
@@ -66,7 +66,8 @@ pub struct Status {
     pub services: Vec<Service>,
     /// Delivery probes received, keyed by receiving host and then by sending host.
     #[serde(default)]
-    pub sees: BTreeMap<String, BTreeMap<String, Sees>>,
+    #[serde(rename = "sees")]
+    pub probes_received: BTreeMap<String, BTreeMap<String, ProbeAges>>,
     /// Cluster-wide problems, with advice.
     pub problems: Vec<Problem>,
     /// The cluster-wide problems, plus those specific to this machine.
@@ -86,15 +87,17 @@ pub struct Status {
     /// Run number of the agent process. It increases on every start, even within one incarnation.
     pub run: u64,
     /// ID of the active configuration.
-    pub definition: String,
+    #[serde(rename = "definition")]
+    pub config: String,
     /// Staged configuration that is waiting for other hosts to load it.
-    pub staged: Option<Staged>,
+    pub staged: Option<StagedConfig>,
     /// Slices that have been handed over but may still have connections on this host.
-    pub moving: Vec<Moving>,
+    pub moving: Vec<MovingSlice>,
     pub slices: u32,
     /// Name of the service interface.
     #[serde(default)]
-    pub device: String,
+    #[serde(rename = "device")]
+    pub interface: String,
     #[serde(default)]
     pub counters: Counters,
     pub mac: String,
@@ -104,7 +107,8 @@ pub struct Status {
     pub secrets: Vec<String>,
     /// Information about the agent process.
     #[serde(default)]
-    pub program: Program,
+    #[serde(rename = "program")]
+    pub process: ProcessInfo,
     #[serde(default)]
     pub protocol: Protocol,
 }
@@ -113,7 +117,8 @@ pub struct Status {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Protocol {
     /// Newest protocol version that this host supports.
-    pub speaks: u8,
+    #[serde(rename = "speaks")]
+    pub supported: u8,
     /// Newest protocol version that all live hosts support.
     pub cluster: u8,
     /// Live hosts that only support an older protocol version than this host.
@@ -122,7 +127,7 @@ pub struct Protocol {
 
 /// Information about the agent process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Program {
+pub struct ProcessInfo {
     /// Version, as printed by `onemac --version`.
     pub version: String,
     pub pid: u32,
@@ -137,19 +142,21 @@ pub struct Counters {
     /// Process start time, in seconds since the Unix epoch.
     pub started_s: u64,
     /// Number of leases that expired while the agent was running.
-    pub leases_lapsed: u64,
+    #[serde(rename = "leases_lapsed")]
+    pub leases_expired: u64,
     pub renewals: u64,
     /// Number of views that this host has used.
     pub views: u64,
     /// Number of times a host was declared down because its heartbeats stopped.
-    pub hosts_gone: u64,
+    #[serde(rename = "hosts_gone")]
+    pub hosts_down: u64,
     pub slices_acquired: u64,
     pub slices_released: u64,
     pub commits: Commits,
     /// Gossip datagrams, by outcome.
     pub datagrams: BTreeMap<String, u64>,
     /// Results of health checks, by service.
-    pub checks: BTreeMap<String, Tries>,
+    pub checks: BTreeMap<String, CheckCounts>,
     pub checks_lost: u64,
     /// Number of events that were, and were not, delivered to the `on_event` command.
     pub events_delivered: u64,
@@ -181,7 +188,7 @@ pub struct Commits {
 
 /// Number of health checks of a service, by result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tries {
+pub struct CheckCounts {
     pub passed: u64,
     pub failed: u64,
 }
@@ -194,15 +201,16 @@ pub struct Conntrack {
 
 /// A configuration that becomes active once every live host has loaded it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Staged {
-    pub definition: String,
+pub struct StagedConfig {
+    #[serde(rename = "definition")]
+    pub config: String,
     /// Hosts that have not loaded the configuration yet.
     pub waits_for: Vec<String>,
 }
 
 /// A slice that has been handed over to another host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Moving {
+pub struct MovingSlice {
     pub service: String,
     pub slice: u32,
     /// Number of connections found by the last conntrack scan, or `None` before the first scan.
@@ -237,11 +245,13 @@ pub struct Host {
     /// Time since the last message from the host, or `None` if none has arrived.
     pub heard_ms: Option<u64>,
     /// Time since the last frame from the host on the service network, or `None` if none has arrived.
-    pub wire_ms: Option<u64>,
+    #[serde(rename = "wire_ms")]
+    pub last_frame_ms: Option<u64>,
     /// Time since the last delivery probe from the host, or `None` if none has arrived.
     pub seen_ms: PerVersion<Option<u64>>,
     /// Whether the host receives no client traffic while other hosts do, which makes it release its slices.
-    pub blind: bool,
+    #[serde(rename = "blind")]
+    pub no_delivery: bool,
     /// Number of slices that the host reports as accepted, by service.
     pub slices: BTreeMap<String, u32>,
     /// Number of slices that have been handed over but may still have connections on the host.
@@ -253,7 +263,7 @@ pub struct Host {
     /// Services that an operator has drained on the host.
     pub drained: Vec<String>,
     /// For each service, whether the host may serve it and, if not, why.
-    pub services: BTreeMap<String, Standing>,
+    pub services: BTreeMap<String, ServiceEligibility>,
     /// ID of the secret that the host last used with the local host. `None` for the local host itself, or if no message
     /// has arrived directly.
     pub secret: Option<String>,
@@ -264,14 +274,14 @@ pub struct Host {
 /// Age of the latest report that one host is receiving another's delivery probes. A field is `None` if the probes are
 /// not being received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sees {
+pub struct ProbeAges {
     pub v4_ms: Option<u64>,
     pub v6_ms: Option<u64>,
 }
 
 /// Whether a host may serve a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct ServiceEligibility {
     /// Whether the host may serve the service, regardless of its health.
     pub eligible: bool,
     /// Whether the service is healthy on the host. Always true if it has no health check.
@@ -304,7 +314,8 @@ pub struct Service {
     pub why: Option<String>,
     /// Remaining hold-down time of a flapping service, in seconds. Until then it is treated as unhealthy.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub held_out_s: Option<u64>,
+    #[serde(rename = "held_out_s")]
+    pub held_down_s: Option<u64>,
     /// In director mode, the forwarding engine and method.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forwarded_by: Option<String>,
@@ -320,10 +331,10 @@ pub struct Service {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_resort: Option<String>,
     /// In director mode, the traffic to and from the real servers, including removed ones.
-    #[serde(skip_serializing_if = "Traffic::is_nothing")]
+    #[serde(skip_serializing_if = "Traffic::is_empty")]
     pub traffic: Traffic,
     /// Recent per-second rates of that traffic.
-    #[serde(skip_serializing_if = "Traffic::is_nothing")]
+    #[serde(skip_serializing_if = "Traffic::is_empty")]
     pub per_second: Traffic,
 }
 
@@ -346,10 +357,10 @@ pub struct Backend {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wants_percent: Option<u8>,
     /// Traffic to and from the server through this host.
-    #[serde(default, skip_serializing_if = "Traffic::is_nothing")]
+    #[serde(default, skip_serializing_if = "Traffic::is_empty")]
     pub traffic: Traffic,
     /// Recent per-second rates of that traffic.
-    #[serde(default, skip_serializing_if = "Traffic::is_nothing")]
+    #[serde(default, skip_serializing_if = "Traffic::is_empty")]
     pub per_second: Traffic,
     /// The server's connections and traffic, summed over all hosts.
     #[serde(default)]
@@ -362,10 +373,10 @@ pub struct ClusterShare {
     /// Number of TCP connections, or `None` until they have been counted.
     pub connections: Option<u32>,
     /// Traffic to and from the server.
-    #[serde(default, skip_serializing_if = "Traffic::is_nothing")]
+    #[serde(default, skip_serializing_if = "Traffic::is_empty")]
     pub traffic: Traffic,
     /// Recent per-second rates of that traffic.
-    #[serde(default, skip_serializing_if = "Traffic::is_nothing")]
+    #[serde(default, skip_serializing_if = "Traffic::is_empty")]
     pub per_second: Traffic,
 }
 
@@ -389,7 +400,7 @@ pub struct Traffic {
 impl Traffic {
     /// Returns whether all fields are `None`.
     #[must_use]
-    pub fn is_nothing(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         *self == Traffic::default()
     }
 
@@ -401,7 +412,7 @@ impl Traffic {
 
     /// Applies `combine` to each counter present in `self` and its counterpart in `other`. Counters missing from
     /// `other` are treated as 0.
-    pub fn with(self, other: Traffic, combine: impl Fn(u64, u64) -> u64) -> Traffic {
+    pub fn combine_with(self, other: Traffic, combine: impl Fn(u64, u64) -> u64) -> Traffic {
         self.zip(other, |a, b| a.map(|a| combine(a, b.unwrap_or(0))))
     }
 
@@ -439,8 +450,8 @@ pub enum BackendCommand {
 }
 
 /// Formats a slice count, such as "3 slices".
-pub fn slices(count: u32) -> String {
-    crate::util::names::counted(count, "slice")
+pub fn format_slice_count(count: u32) -> String {
+    crate::util::names::pluralize(count, "slice")
 }
 
 /// An operator command, as received on the control socket.
@@ -454,8 +465,9 @@ pub struct CommandRequest {
 
 /// Outcome of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Done {
-    pub said: String,
+pub struct CommandResponse {
+    #[serde(rename = "said")]
+    pub message: String,
 }
 
 /// Output of `onemac owner --json`.

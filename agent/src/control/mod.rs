@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 /// Header that carries the deadline after which the client stops waiting for a response to its command. The value is in
 /// nanoseconds on the protocol clock, which is shared by all processes on a machine.
-const GIVES_UP: &str = "onemac-gives-up";
+const DEADLINE_HEADER: &str = "onemac-gives-up";
 
 /// Default directory for the agent's runtime files.
 pub const DEFAULT_RUN_DIR: &str = "/run/onemac";

@@ -18,36 +18,36 @@ use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
-use super::GIVES_UP;
-use crate::control::messages::{BackendRequest, CommandRequest, Done, Owner, Slices, Status};
+use super::DEADLINE_HEADER;
+use crate::control::messages::{BackendRequest, CommandRequest, CommandResponse, Owner, Slices, Status};
 use crate::observe::events::Events;
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
 
 /// A request to the event loop.
 #[derive(Debug)]
-pub enum Question {
+pub enum ControlRequest {
     Status(oneshot::Sender<Status>),
     Slices(oneshot::Sender<Slices>),
     /// Looks up the host that owns a client. The client receives an error if the service does not exist.
     Owner(IpAddr, Option<u16>, Option<String>, oneshot::Sender<std::result::Result<Owner, String>>),
-    Command(CommandRequest, Answer),
+    Command(CommandRequest, ReplySender),
     /// Changes a real server on every host.
-    Backend(BackendRequest, Answer),
+    Backend(BackendRequest, ReplySender),
     /// Reloads the configuration. The flag forces the reload even if no host would be serving afterwards.
-    Reload(bool, Answer),
+    Reload(bool, ReplySender),
     /// Restarts the agent process, keeping the same incarnation.
-    Restart(Answer),
+    Restart(ReplySender),
 }
 
 /// Channel that returns the result of a command to the operator.
-pub type Answer = oneshot::Sender<Result<String>>;
+pub type ReplySender = oneshot::Sender<Result<String>>;
 
 /// Maximum time that a long poll for events is held open. Clients time out after five seconds.
-const WAIT: Duration = Duration::from_secs(2);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval at which to check that the socket file still exists.
-const LOOK: Duration = Duration::from_secs(2);
+const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Creates the socket, accessible only to its owner.
 fn bind(path: &Path) -> Result<UnixListener> {
@@ -64,22 +64,25 @@ fn bind(path: &Path) -> Result<UnixListener> {
 
 /// Opens the control socket and serves it in the background. If the socket is deleted, it is recreated, along with its
 /// directory if necessary.
-pub fn open(path: &Path, events: Events) -> Result<mpsc::Receiver<Question>> {
+pub fn open(path: &Path, events: Events) -> Result<mpsc::Receiver<ControlRequest>> {
     let mut listener = bind(path)?;
     // A small queue is enough for one operator and a few tools. Additional requests wait.
     let (questions, inbox) = mpsc::channel(16);
     let reload =
-        |meant| post(move |State(to): Loop| command(to, move |answer| Question::Reload(meant, answer)));
+        |meant| post(move |State(to): Loop| command(to, move |answer| ControlRequest::Reload(meant, answer)));
     let router = Router::new()
-        .route("/status", get(|State(to): Loop| ask(to, Question::Status)))
-        .route("/slices", get(|State(to): Loop| ask(to, Question::Slices)))
+        .route("/status", get(|State(to): Loop| handle_query(to, ControlRequest::Status)))
+        .route("/slices", get(|State(to): Loop| handle_query(to, ControlRequest::Slices)))
         .route("/owner", get(owner))
-        .route("/order", post(|State(to): Loop, Json(it)| command(to, |to| Question::Command(it, to))))
-        .route("/backend", post(|State(to): Loop, Json(it)| command(to, |to| Question::Backend(it, to))))
+        .route("/order", post(|State(to): Loop, Json(it)| command(to, |to| ControlRequest::Command(it, to))))
+        .route(
+            "/backend",
+            post(|State(to): Loop, Json(it)| command(to, |to| ControlRequest::Backend(it, to))),
+        )
         .route("/reload", reload(false))
         .route("/reload/force", reload(true))
-        .route("/restart", post(|State(to): Loop| command(to, Question::Restart)))
-        .route_layer(from_fn(refuse_late))
+        .route("/restart", post(|State(to): Loop| command(to, ControlRequest::Restart)))
+        .route_layer(from_fn(reject_expired))
         .with_state(questions)
         .route("/events", get(|query| list_events(events, query)));
     let path = path.to_owned();
@@ -97,7 +100,7 @@ pub fn open(path: &Path, events: Events) -> Result<mpsc::Receiver<Question>> {
                     Ok(listener) => break listener,
                     Err(error) => tracing::debug!("{error}"),
                 }
-                sleep(LOOK).await;
+                sleep(SOCKET_CHECK_INTERVAL).await;
             };
             tracing::warn!("{} was deleted; the agent has recreated it", path.display());
         }
@@ -107,11 +110,11 @@ pub fn open(path: &Path, events: Events) -> Result<mpsc::Receiver<Question>> {
 
 async fn removed(path: &Path) {
     while path.exists() {
-        sleep(LOOK).await;
+        sleep(SOCKET_CHECK_INTERVAL).await;
     }
 }
 
-type Queue = mpsc::Sender<Question>;
+type Queue = mpsc::Sender<ControlRequest>;
 type Loop = State<Queue>;
 
 #[derive(Deserialize)]
@@ -122,10 +125,11 @@ struct OwnerQuery {
 }
 
 async fn owner(State(to): Loop, Query(query): Query<OwnerQuery>) -> Response {
-    match put(to, |answer| Question::Owner(query.client, query.port, query.service, answer)).await {
+    match dispatch(to, |answer| ControlRequest::Owner(query.client, query.port, query.service, answer)).await
+    {
         Ok(Ok(owner)) => Json(owner).into_response(),
         Ok(Err(why)) => (StatusCode::NOT_FOUND, why).into_response(),
-        Err(_) => ending(),
+        Err(_) => shutting_down(),
     }
 }
 
@@ -142,42 +146,46 @@ struct EventsQuery {
 async fn list_events(events: Events, Query(query): Query<EventsQuery>) -> Response {
     let EventsQuery { after, wait } = query;
     if wait {
-        let _ = tokio::time::timeout(WAIT, events.wait(after)).await;
+        let _ = tokio::time::timeout(LONG_POLL_TIMEOUT, events.wait(after)).await;
     }
     Json(events.after(after)).into_response()
 }
 
 /// Rejects commands whose client has already timed out. This happens after the agent has stalled, and the client may
 /// have taken other action in the meantime.
-async fn refuse_late(request: Request, next: Next) -> Response {
-    let gives_up = request.headers().get(GIVES_UP).and_then(|at| at.to_str().ok()?.parse().ok().map(Time));
+async fn reject_expired(request: Request, next: Next) -> Response {
+    let gives_up =
+        request.headers().get(DEADLINE_HEADER).and_then(|at| at.to_str().ok()?.parse().ok().map(Time));
     if gives_up.is_some_and(|at| clock::now() >= at) {
         tracing::info!("ignored an operator command because the client had already timed out");
-        return ending();
+        return shutting_down();
     }
     next.run(request).await
 }
 
-async fn command(to: Queue, question: impl FnOnce(Answer) -> Question) -> Response {
-    match put(to, question).await {
-        Ok(Ok(said)) => Json(Done { said }).into_response(),
+async fn command(to: Queue, question: impl FnOnce(ReplySender) -> ControlRequest) -> Response {
+    match dispatch(to, question).await {
+        Ok(Ok(message)) => Json(CommandResponse { message }).into_response(),
         Ok(Err(Failure::Usage(why) | Failure::File(why))) => (StatusCode::BAD_REQUEST, why).into_response(),
         Ok(Err(why)) => (StatusCode::CONFLICT, why.to_string()).into_response(),
-        Err(_) => ending(),
+        Err(_) => shutting_down(),
     }
 }
 
-async fn ask<T: Serialize>(to: Queue, question: fn(oneshot::Sender<T>) -> Question) -> Response {
-    put(to, question).await.map_or_else(|_| ending(), |answer| Json(answer).into_response())
+async fn handle_query<T: Serialize>(
+    to: Queue,
+    question: fn(oneshot::Sender<T>) -> ControlRequest,
+) -> Response {
+    dispatch(to, question).await.map_or_else(|_| shutting_down(), |answer| Json(answer).into_response())
 }
 
 /// Sends a request to the event loop and waits for the reply.
-async fn put<T>(to: Queue, question: impl FnOnce(oneshot::Sender<T>) -> Question) -> Result<T> {
+async fn dispatch<T>(to: Queue, question: impl FnOnce(oneshot::Sender<T>) -> ControlRequest) -> Result<T> {
     let (answer, waiting) = oneshot::channel();
     let _ = to.send(question(answer)).await;
     waiting.await.map_err(Failure::failed)
 }
 
-fn ending() -> Response {
+fn shutting_down() -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, "the agent is shutting down").into_response()
 }

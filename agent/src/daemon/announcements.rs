@@ -11,7 +11,7 @@ use crate::kernel::Kernel;
 
 /// Number of announcements and the interval between them. An announcement can be lost, and Linux ignores a second
 /// change within one second (`locktime` in arp(7)).
-const TIMES: u8 = 3;
+const ANNOUNCEMENT_COUNT: u8 = 3;
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// Schedule of the remaining announcements.
@@ -25,9 +25,9 @@ pub struct Announcements {
 impl Announcements {
     /// Announces the VIPs when this host starts serving. All hosts send identical announcements, so it is safe for
     /// several to do so. Never blocks.
-    pub fn turn(&mut self, now: Time, serves: bool, kernel: &Arc<Kernel>) {
+    pub fn tick(&mut self, now: Time, serves: bool, kernel: &Arc<Kernel>) {
         if serves && !self.serves {
-            (self.left, self.due) = (TIMES, now);
+            (self.left, self.due) = (ANNOUNCEMENT_COUNT, now);
         }
         self.serves = serves;
         if !serves || self.left == 0 || now < self.due {

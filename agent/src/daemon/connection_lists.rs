@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Once;
 
-use onemac_core::connection_lists::{ConnectionLists, Kept, List};
+use onemac_core::connection_lists::{ConnectionLists, List, StoreOutcome};
 use onemac_core::node::{ConntrackScan, Input, Node};
 use onemac_core::report::{Claims, Stamp};
-use onemac_core::view::DefinitionId;
-use onemac_rules::ELSEWHERE_MAX;
+use onemac_core::view::ConfigId;
+use onemac_rules::MAX_REMOTE_CONNECTIONS;
 
 use super::conntrack_scan::{Clients, ConntrackScanner};
 use super::context::Context;
@@ -31,31 +31,34 @@ pub struct Connections {
 
 impl Connections {
     pub fn new() -> Result<Self> {
-        Ok(Connections { scanner: ConntrackScanner::new()?, lists: ConnectionLists::new(ELSEWHERE_MAX) })
+        Ok(Connections {
+            scanner: ConntrackScanner::new()?,
+            lists: ConnectionLists::new(MAX_REMOTE_CONNECTIONS),
+        })
     }
 
     pub fn scan(&mut self, context: &Context, node: &Node) {
-        self.scanner.start(context, node.definition(), self.lists.wanted());
+        self.scanner.start(context, node.config(), self.lists.has_pending_requests());
     }
 
     /// Responds to all pending requests from a scan, provided that its clients were grouped by the services of the
     /// active configuration. Returns the scan and the messages to send, with their recipients.
-    pub fn scanned(
+    pub fn handle_scan(
         &mut self,
         node: &Node,
-        (scan, clients): (ConntrackScan, Option<(DefinitionId, Clients)>),
+        (scan, clients): (ConntrackScan, Option<(ConfigId, Clients)>),
     ) -> (ConntrackScan, Vec<(String, PeerMessage)>) {
         let mut answers = Vec::new();
         match clients {
-            Some((definition, clients)) if definition == node.definition() => {
-                for (host, round, slices) in self.lists.answer(node, scan.at) {
+            Some((config, clients)) if config == node.config() => {
+                for (host, round, slices) in self.lists.take_requests(node, scan.at) {
                     answers.extend(
                         messages(round, &slices, &clients).into_iter().map(|list| (host.clone(), list)),
                     );
                 }
             }
             // The request arrived while this scan was already running.
-            None if self.lists.wanted() => self.scanner.hurry(),
+            None if self.lists.has_pending_requests() => self.scanner.expedite(),
             _ => {}
         }
         (scan, answers)
@@ -63,7 +66,7 @@ impl Connections {
 
     /// Processes a connection list from another host. Returns an input for the core if the list was useful and has been
     /// stored.
-    pub fn listed(
+    pub fn handle_list(
         &mut self,
         context: &Context,
         node: &Node,
@@ -71,14 +74,14 @@ impl Connections {
         listing: ConnectionList,
     ) -> Option<Input> {
         let list = by_slice(listing, |service, client, port| context.slice_of(service, client, Some(port)));
-        match self.lists.listed(node, from, list) {
-            Kept::Kept(input) => Some(input),
-            Kept::Late => None,
-            Kept::Full => {
+        match self.lists.handle_list(node, from, list) {
+            StoreOutcome::Stored(input) => Some(input),
+            StoreOutcome::Late => None,
+            StoreOutcome::Full => {
                 static WARNED: Once = Once::new();
                 WARNED.call_once(|| {
                     tracing::warn!(
-                        "the slices taken over from a failed host have more than {ELSEWHERE_MAX} connections on other \
+                        "the slices taken over from a failed host have more than {MAX_REMOTE_CONNECTIONS} connections on other \
                          hosts, so this host cannot reset all of the lost connections; some clients will wait for a \
                          timeout"
                     );
@@ -143,7 +146,7 @@ mod tests {
     }
 
     /// Returns a host's replies to a request for `slices`. `of` gives the number of connections in each slice.
-    fn said(slices: &[u32], of: &[(u32, u32)]) -> Vec<PeerMessage> {
+    fn replies(slices: &[u32], of: &[(u32, u32)]) -> Vec<PeerMessage> {
         let asked = [("dns".into(), slices.iter().copied().collect())].into();
         let list = |&(slice, many)| (("dns".into(), slice), (0..many).map(|n| client(slice, n)).collect());
         messages(ROUND, &asked, &of.iter().map(list).collect())
@@ -151,7 +154,7 @@ mod tests {
 
     #[test]
     fn splits_list_into_datagram_sized_messages() {
-        let messages = said(&[1, 2, 3, 4, 5], &[(1, 3), (2, 499), (3, 0), (4, 2999), (9, 5)]);
+        let messages = replies(&[1, 2, 3, 4, 5], &[(1, 3), (2, 499), (3, 0), (4, 2999), (9, 5)]);
         assert_eq!(messages.len(), 4);
         let (mut listed, mut slices) = (BTreeMap::new(), SliceSet::new());
         for message in &messages {
@@ -162,7 +165,7 @@ mod tests {
             };
             let list = by_slice(listing, slice_of);
             assert_eq!((list.round, list.service.as_str()), (ROUND, "dns"));
-            slices = slices.or(&list.slices);
+            slices = slices.union(&list.slices);
             listed.extend(list.connections.into_iter().map(|(slice, clients)| (slice, clients.len())));
         }
         assert_eq!(slices, [1, 2, 3, 4, 5].into_iter().collect());
@@ -171,6 +174,6 @@ mod tests {
 
     #[test]
     fn omits_slice_with_too_many_connections() {
-        assert_eq!(said(&[1], &[(1, 3001)]), []);
+        assert_eq!(replies(&[1], &[(1, 3001)]), []);
     }
 }

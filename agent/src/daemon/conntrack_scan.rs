@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_config::Definition;
+use onemac_config::ClusterConfig;
 use onemac_core::node::{ConntrackScan, Node};
-use onemac_core::report::{Claims, Left};
+use onemac_core::report::{Claims, RemainingConnections};
 use onemac_core::time::Time;
-use onemac_core::view::DefinitionId;
+use onemac_core::view::ConfigId;
 use onemac_rules::Protocol;
 use onemac_rules::netlink::{Connection, Netfilter as Rules};
 use tokio::sync::mpsc;
@@ -28,39 +28,39 @@ const PAUSE: u32 = 10;
 
 /// Summary of the live connections in one slice.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Living {
+pub struct LiveConnections {
     pub count: u32,
     /// Age of the oldest connection, if the kernel reports it.
     pub oldest: Option<Duration>,
 }
 
 /// Live connections by service and slice.
-type LivingBySlice = BTreeMap<(String, u32), Living>;
+type LiveConnectionsBySlice = BTreeMap<(String, u32), LiveConnections>;
 
 /// All clients with their ports, by service and slice, including those with closed connections.
 pub type Clients = BTreeMap<(String, u32), Vec<(IpAddr, u16)>>;
 
 /// Start time of a scan and its result, which is `None` if the scan failed. Clients are included only if they were
 /// requested.
-type Scanned = (Time, Option<(LivingBySlice, Option<(DefinitionId, Clients)>)>);
+type ScanResult = (Time, Option<(LiveConnectionsBySlice, Option<(ConfigId, Clients)>)>);
 
 /// Parameters of a scan.
 struct Scan {
-    definition: Definition,
+    config: ClusterConfig,
     seed: u32,
-    id: DefinitionId,
+    id: ConfigId,
     with_clients: bool,
 }
 
 /// Schedules conntrack scans and holds the latest result.
 pub struct ConntrackScanner {
     scans: std::sync::mpsc::Sender<Scan>,
-    results: mpsc::UnboundedReceiver<Scanned>,
+    results: mpsc::UnboundedReceiver<ScanResult>,
     due: Option<Time>,
     /// Earliest time at which the next scan may start, even if it is urgent.
-    rested: Time,
+    not_before: Time,
     running: bool,
-    pub living: Option<LivingBySlice>,
+    pub living: Option<LiveConnectionsBySlice>,
     failed: bool,
 }
 
@@ -69,8 +69,8 @@ impl ConntrackScanner {
         let (done, results) = mpsc::unbounded_channel();
         let (scans, inbox) = std::sync::mpsc::channel();
         crate::util::runtime::thread("scanner", move || scan_all(&inbox, &done))?;
-        let (due, rested, living) = (None, Time(0), None);
-        Ok(ConntrackScanner { scans, results, due, rested, running: false, living, failed: false })
+        let (due, not_before, living) = (None, Time(0), None);
+        Ok(ConntrackScanner { scans, results, due, not_before, running: false, living, failed: false })
     }
 
     pub fn due(&self) -> Option<Time> {
@@ -78,8 +78,8 @@ impl ConntrackScanner {
     }
 
     /// Schedules a scan if handed-over slices may still have connections.
-    pub fn consider(&mut self, node: &Node) {
-        if node.moving().values().all(BTreeMap::is_empty) {
+    pub fn schedule_if_needed(&mut self, node: &Node) {
+        if node.moving_slices().values().all(BTreeMap::is_empty) {
             self.due = None;
             self.living = None;
         } else if self.due.is_none() && !self.running {
@@ -88,20 +88,20 @@ impl ConntrackScanner {
     }
 
     /// Brings the next scan forward as far as possible, because another host is waiting for it.
-    pub fn hurry(&mut self) {
-        self.due = self.due.map(|due| due.min(clock::now()).max(self.rested));
+    pub fn expedite(&mut self) {
+        self.due = self.due.map(|due| due.min(clock::now()).max(self.not_before));
     }
 
     /// Starts a scan on the scanner thread, because listing many connections is slow.
-    pub fn start(&mut self, context: &Context, id: DefinitionId, with_clients: bool) {
+    pub fn start(&mut self, context: &Context, id: ConfigId, with_clients: bool) {
         self.running = true;
         self.due = None;
-        let (definition, seed) = (context.definition.clone(), context.secrets.hash_seed());
-        let _ = self.scans.send(Scan { definition, seed, id, with_clients });
+        let (config, seed) = (context.config.clone(), context.secrets.hash_seed());
+        let _ = self.scans.send(Scan { config, seed, id, with_clients });
     }
 
     /// Waits for the next scan result and converts it for the core.
-    pub async fn result(&mut self, node: &Node) -> Option<(ConntrackScan, Option<(DefinitionId, Clients)>)> {
+    pub async fn result(&mut self, node: &Node) -> Option<(ConntrackScan, Option<(ConfigId, Clients)>)> {
         let Some((at, found)) = self.results.recv().await else {
             // The scanner thread has exited, so no result will ever arrive.
             return std::future::pending().await;
@@ -109,10 +109,10 @@ impl ConntrackScanner {
         self.running = false;
         let took = clock::now().since(at);
         // The scan does not cover slices that were handed over after it started.
-        let missed = node.moving().values().flat_map(BTreeMap::values).any(|&since| since >= at);
+        let missed = node.moving_slices().values().flat_map(BTreeMap::values).any(|&since| since >= at);
         let pause = if missed { FIRST } else { NEXT };
-        self.rested = clock::now() + took * PAUSE;
-        self.due = Some(self.rested.max(clock::now() + pause));
+        self.not_before = clock::now() + took * PAUSE;
+        self.due = Some(self.not_before.max(clock::now() + pause));
         if found.is_none() && !self.failed {
             tracing::warn!(
                 "cannot list this host's connections (is the nf_conntrack_netlink module available?); handovers will wait \
@@ -129,25 +129,25 @@ impl ConntrackScanner {
 
 /// Main loop of the scanner thread. The socket is kept open between scans, because closing a netfilter socket makes the
 /// kernel finish cleaning up earlier transactions, which blocks new transactions for every process on the machine.
-fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSender<Scanned>) {
+fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSender<ScanResult>) {
     let mut socket = None;
-    while let Ok(Scan { definition, seed, id, with_clients }) = inbox.recv() {
+    while let Ok(Scan { config, seed, id, with_clients }) = inbox.recv() {
         let at = clock::now();
         let connections = socket.take().map_or_else(Rules::open, Ok).and_then(|mut rules| {
-            let connections = rules.connections(&definition.vips, definition.router)?;
+            let connections = rules.connections(&config.vips, config.router)?;
             socket = Some(rules);
             Ok(connections)
         });
         let found = connections.inspect_err(|error| tracing::debug!("{error}")).ok();
         let found = found.map(|mut connections| {
-            let own = if definition.router { addresses::of(None).collect() } else { BTreeSet::new() };
-            let sessions = setup::follow(&definition).sessions;
+            let own = if config.router { addresses::list(None).collect() } else { BTreeSet::new() };
+            let sessions = setup::connection_tracking(&config).sessions;
             connections.retain(|c| {
-                let stays = || c.is_live() && sessions.contains(service_of(&definition, c));
-                is_from_outside(&definition.vips, &own, (c.client, c.vip))
+                let stays = || c.is_live() && sessions.contains(service_of(&config, c));
+                is_from_outside(&config.vips, &own, (c.client, c.vip))
                     && (c.protocol == Protocol::Tcp || stays())
             });
-            let slice = |c: &Connection| place(&definition, seed, c);
+            let slice = |c: &Connection| service_and_slice(&config, seed, c);
             let clients = with_clients.then(|| (id, clients(&connections, slice)));
             (living(&connections, slice), clients)
         });
@@ -165,8 +165,11 @@ fn is_from_outside(vips: &[IpAddr], own: &BTreeSet<IpAddr>, (client, to): (IpAdd
 }
 
 /// Aggregates the live connections by service and slice.
-fn living(connections: &[Connection], place: impl Fn(&Connection) -> (String, u32)) -> LivingBySlice {
-    let mut living = LivingBySlice::new();
+fn living(
+    connections: &[Connection],
+    place: impl Fn(&Connection) -> (String, u32),
+) -> LiveConnectionsBySlice {
+    let mut living = LiveConnectionsBySlice::new();
     for connection in connections.iter().filter(|c| c.is_live()) {
         let found = living.entry(place(connection)).or_default();
         found.count += 1;
@@ -183,28 +186,28 @@ fn clients(connections: &[Connection], place: impl Fn(&Connection) -> (String, u
     clients
 }
 
-fn service_of<'a>(definition: &'a Definition, connection: &Connection) -> &'a str {
+fn service_of<'a>(config: &'a ClusterConfig, connection: &Connection) -> &'a str {
     let protocol = match connection.protocol {
         Protocol::Tcp => onemac_config::Protocol::Tcp,
         Protocol::Udp => onemac_config::Protocol::Udp,
     };
-    setup::service_at(definition, connection.vip, protocol, connection.port)
+    setup::service_at(config, connection.vip, protocol, connection.port)
 }
 
 /// Returns the service and slice of a connection.
-fn place(definition: &Definition, seed: u32, connection: &Connection) -> (String, u32) {
-    let service = service_of(definition, connection);
+fn service_and_slice(config: &ClusterConfig, seed: u32, connection: &Connection) -> (String, u32) {
+    let service = service_of(config, connection);
     let (client, port) = (connection.client, Some(connection.client_port));
-    let slice = setup::affinity(definition, service).slice_of(client, port, definition.slices, seed);
+    let slice = setup::affinity(config, service).slice_of(client, port, config.slices, seed);
     (service.to_owned(), slice)
 }
 
-fn for_core(at: Time, living: &LivingBySlice, node: &Node) -> ConntrackScan {
+fn for_core(at: Time, living: &LiveConnectionsBySlice, node: &Node) -> ConntrackScan {
     let mut alive = Claims::new();
-    let mut left = Left::default();
+    let mut left = RemainingConnections::default();
     for ((service, slice), found) in living {
         alive.entry(service.clone()).or_default().insert(*slice);
-        if node.moving().get(service).is_some_and(|slices| slices.contains_key(slice)) {
+        if node.moving_slices().get(service).is_some_and(|slices| slices.contains_key(slice)) {
             left.connections += found.count;
             let age = found.oldest.map_or(0, |age| age.as_secs());
             left.oldest_s = left.oldest_s.max(u32::try_from(age).unwrap_or(u32::MAX));
@@ -240,10 +243,10 @@ mod tests {
         scanner.running = true;
         let (done, results) = mpsc::unbounded_channel();
         scanner.results = results;
-        done.send((began, Some((LivingBySlice::new(), None)))).unwrap();
+        done.send((began, Some((LiveConnectionsBySlice::new(), None)))).unwrap();
         let cluster = onemac_core::view::Cluster {
             name: "t".into(),
-            definition: onemac_core::view::DefinitionId([1; 16]),
+            config: onemac_core::view::ConfigId([1; 16]),
             slices: 16,
             hosts: [("a".to_string(), 1)].into(),
             services: [onemac_core::service::Service::shared("default")].into(),
@@ -256,7 +259,7 @@ mod tests {
         scanner.result(&node).await.unwrap();
         let due = scanner.due().unwrap();
         assert!(due.since(clock::now()) > Duration::from_secs(9));
-        scanner.hurry();
+        scanner.expedite();
         assert!(scanner.due().unwrap().since(clock::now()) > Duration::from_secs(1), "scans again at once");
     }
 }

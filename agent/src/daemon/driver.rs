@@ -1,6 +1,6 @@
 //! The event loop. It waits for events, feeds them to the agent, and executes the agent's decisions.
 
-mod definition;
+mod config;
 mod inputs;
 mod outputs;
 mod requests;
@@ -27,7 +27,7 @@ use super::housekeeping::Housekeeping;
 use super::probes::Probes;
 use super::real_servers::RealServers;
 use super::run_files::RunFiles;
-use super::signals::{End, Ends};
+use super::signals::{TerminationSignal, TerminationTracker};
 use super::transports::Transports;
 use crate::gossip::socket::{Datagram, Incoming};
 use crate::kernel::netfilter::Committed;
@@ -36,18 +36,18 @@ use crate::util::clock;
 use crate::util::error::Result;
 
 /// Maximum number of datagrams handled per loop iteration.
-const TURN: usize = 256;
+const MAX_DATAGRAM_BATCH: usize = 256;
 
 /// Maximum time to wait for the recording to be flushed on exit.
-const LAST_ENTRIES: Duration = Duration::from_secs(1);
+const RECORDER_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How the agent exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum ExitState {
     /// The host is no longer serving any traffic.
     HandedOver,
     /// No host could take over, so the kernel keeps serving until its lease expires or a new agent resumes.
-    KernelServes,
+    KernelStillServing,
 }
 
 /// The agent's state machine, together with the I/O components that execute its decisions.
@@ -64,31 +64,31 @@ pub struct Driver {
     pub connections: Connections,
     pub files: RunFiles,
     pub requests: Requests,
-    pub house: Housekeeping,
+    pub housekeeping: Housekeeping,
 }
 
 impl Driver {
     /// Runs the event loop until the agent exits or a fatal error occurs.
-    pub async fn drive(mut self, inputs: Inputs) -> Result<Ended> {
+    pub async fn drive(mut self, inputs: Inputs) -> Result<ExitState> {
         let ended = self.run(inputs).await;
-        self.files.recorder.finish(LAST_ENTRIES);
+        self.files.recorder.finish(RECORDER_FLUSH_TIMEOUT);
         ended?;
         let serves_on = self.agent.lease_until.is_some_and(|until| until > clock::now());
-        let left = self.agent.left_behind().filter(|_| serves_on);
-        if left.is_some() && self.files.checkpoint.keep(left) {
+        let left = self.agent.exit_checkpoint().filter(|_| serves_on);
+        if left.is_some() && self.files.checkpoint.save(left) {
             self.kernel.netfilter.finish().await;
             self.context.warnings.events().hand_over(&self.context.run_dir, true);
             self.prepare_for_another_binary().await;
-            return Ok(Ended::KernelServes);
+            return Ok(ExitState::KernelStillServing);
         }
-        Ok(Ended::HandedOver)
+        Ok(ExitState::HandedOver)
     }
 
     async fn run(&mut self, mut inputs: Inputs) -> Result<()> {
-        let (mut datagrams, mut ends) = (Vec::new(), Ends::default());
-        self.carry_out().await;
-        while !self.ends() {
-            self.transports.follow_device(clock::now(), &self.path);
+        let (mut datagrams, mut ends) = (Vec::new(), TerminationTracker::default());
+        self.process_outputs().await;
+        while !self.should_exit() {
+            self.transports.update_interface(clock::now(), &self.path);
             tokio::select! {
                 () = inputs.alarm.wait(self.transports.due(clock::now(), &self.agent)) => {
                     // Read pending messages first, so that the next heartbeat acknowledges them.
@@ -102,33 +102,33 @@ impl Driver {
                 () = self.transports.beacon.wait() => if !self.receive_frames() {
                     continue;
                 },
-                1.. = inputs.incoming.recv_many(&mut datagrams, TURN) => self.receive(datagrams.drain(..), &inputs.gossip_in),
-                Some(notice) = inputs.notices.next() => if self.take_notice(notice, &mut ends).await?.is_break() {
+                1.. = inputs.incoming.recv_many(&mut datagrams, MAX_DATAGRAM_BATCH) => self.receive(datagrams.drain(..), &inputs.gossip_in),
+                Some(notice) = inputs.notices.next() => if self.handle_notice(notice, &mut ends).await?.is_break() {
                     return Ok(());
                 },
-                outcome = self.checks.outcome() => {
+                outcome = self.checks.next_outcome() => {
                     let (outcome, now) = (outcome?, self.now());
-                    self.house.counts.tried(&outcome);
-                    self.agent.checked(now, outcome.at, outcome.service, outcome.result);
+                    self.housekeeping.counts.record_check(&outcome);
+                    self.agent.record_check(now, outcome.at, outcome.service, outcome.result);
                 }
                 () = until(self.probes.due(&self.context, &self.agent)) => {}
-                () = until(self.real_servers.due()) => self.tell_next_host(),
-                news = self.real_servers.news() => {
+                () = until(self.real_servers.due()) => self.sync_next_host(),
+                news = self.real_servers.next_update() => {
                     let now = self.now();
-                    for (service, ill) in self.real_servers.take(news, self.context.warnings.events())? {
-                        self.agent.forwards(now, service, ill);
+                    for (service, ill) in self.real_servers.handle_update(news, self.context.warnings.events())? {
+                        self.agent.set_forwarding_failure(now, service, ill);
                     }
-                    self.tell_directors();
+                    self.notify_directors();
                 }
                 () = until(self.connections.scanner.due()) => self.connections.scan(&self.context, &self.agent),
                 scanned = self.connections.scanner.result(&self.agent) => if let Some(scanned) = scanned {
-                    let (scan, lists) = self.connections.scanned(&self.agent, scanned);
+                    let (scan, lists) = self.connections.handle_scan(&self.agent, scanned);
                     lists.iter().for_each(|(host, list)| self.transports.send(host, list));
                     self.handle(Input::Scanned(scan));
                 },
                 Some(Ok(checked)) = self.requests.restart.checks.join_next() => self.requests.restart.decide(clock::now(), checked),
             }
-            self.follow_up().await;
+            self.finish_iteration().await;
         }
         // Give the final report time to leave the socket's send queue, since the core does not wait for it.
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -136,27 +136,31 @@ impl Driver {
     }
 
     /// Handles a notice. Returns `Break` if the agent must exit immediately.
-    async fn take_notice(&mut self, notice: Notice, ends: &mut Ends) -> Result<ControlFlow<()>> {
+    async fn handle_notice(
+        &mut self,
+        notice: Notice,
+        ends: &mut TerminationTracker,
+    ) -> Result<ControlFlow<()>> {
         match notice {
-            Notice::Body(body) => {
+            Notice::GossipBody(body) => {
                 let now = self.now();
                 self.agent.receive(now, [(Via::AntiEntropy, &body[..])]);
             }
             Notice::Frame => {
                 let now = self.now();
-                self.transports.heard_frame(now, &mut self.agent);
+                self.transports.on_frame(now, &mut self.agent);
             }
             Notice::Committed(Committed { change, ok }) => {
-                self.house.counts.answered(clock::now(), change, ok);
+                self.housekeeping.counts.commit_finished(clock::now(), change, ok);
                 self.handle(Input::Committed { change, ok });
             }
-            Notice::Path(path) => self.follow_path(path),
-            Notice::Question(question) => self.answer(question).await,
-            Notice::Hangup => self.read_file_again(),
-            Notice::End => match ends.note(clock::now(), self.agent.state() == HostState::Leaving) {
-                End::First => self.leave(),
-                End::Same => {}
-                End::Second => {
+            Notice::Path(path) => self.handle_path_change(path),
+            Notice::Request(question) => self.handle_request(question).await,
+            Notice::Hangup => self.reload_and_log(),
+            Notice::Terminate => match ends.record(clock::now(), self.agent.state() == HostState::Leaving) {
+                TerminationSignal::First => self.leave(),
+                TerminationSignal::Duplicate => {}
+                TerminationSignal::Second => {
                     tracing::warn!(
                         "received a second termination signal; exiting without handing over this host's slices"
                     );
@@ -172,7 +176,7 @@ impl Driver {
     /// agent is notified of the new expiry first.
     fn now(&mut self) -> Time {
         if let Some(until) = self.kernel.netfilter.renewed() {
-            self.house.counts.counted.renewals += 1;
+            self.housekeeping.counts.counters.renewals += 1;
             self.agent.handle(clock::now(), Input::Renewed { until });
         }
         clock::now()
@@ -186,7 +190,7 @@ impl Driver {
     /// Passes frames received on the service network to the agent. Returns whether any of them were new.
     fn receive_frames(&mut self) -> bool {
         let now = self.now();
-        self.transports.receive_frames(now, &mut self.agent, self.context.definition.hosts.len() - 1)
+        self.transports.receive_frames(now, &mut self.agent, self.context.config.hosts.len() - 1)
     }
 
     /// Passes a batch of datagrams to the agent in a single step.
@@ -196,7 +200,7 @@ impl Driver {
             match datagram {
                 Incoming::Message(from, message) => messages.push((from, message)),
                 Incoming::Unauthenticated(host) => self.handle(Input::Unauthenticated { host }),
-                Incoming::PeerMessage(from, message) => self.take_peer_message(from, message),
+                Incoming::PeerMessage(from, message) => self.handle_peer_message(from, message),
                 // If chitchat falls behind, drop the datagram, as a network would.
                 Incoming::Chitchat(datagram) => drop(chitchat.try_send(datagram)),
             }

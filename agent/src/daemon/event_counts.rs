@@ -11,23 +11,23 @@ use crate::util::clock;
 
 /// The counters, and the kernel change that is currently in flight.
 pub struct EventCounts {
-    pub counted: Counters,
-    asked: Option<(u64, Time)>,
+    pub counters: Counters,
+    in_flight: Option<(u64, Time)>,
 }
 
 impl EventCounts {
     pub fn new() -> Self {
         let started_s = clock::unix_ns() / 1_000_000_000;
-        EventCounts { counted: Counters { started_s, ..Counters::default() }, asked: None }
+        EventCounts { counters: Counters { started_s, ..Counters::default() }, in_flight: None }
     }
 
     /// Counts an event from the core.
-    pub fn note(&mut self, event: &Event) {
-        let c = &mut self.counted;
+    pub fn record_event(&mut self, event: &Event) {
+        let c = &mut self.counters;
         match event {
-            Event::Stalled { .. } | Event::LeaseLapsed | Event::Unrenewed => c.leases_lapsed += 1,
+            Event::Stalled { .. } | Event::LeaseExpired | Event::RenewalFailed => c.leases_expired += 1,
             Event::ViewChanged { .. } => c.views += 1,
-            Event::HostGone { .. } => c.hosts_gone += 1,
+            Event::HostDown { .. } => c.hosts_down += 1,
             Event::SlicesMoved { acquired, released, .. } => {
                 c.slices_acquired += u64::from(*acquired);
                 c.slices_released += u64::from(*released);
@@ -37,22 +37,22 @@ impl EventCounts {
     }
 
     /// Records the start of a kernel change.
-    pub fn asked(&mut self, now: Time, change: &Change) {
-        self.asked = Some((change.id, now));
+    pub fn commit_started(&mut self, now: Time, change: &Change) {
+        self.in_flight = Some((change.id, now));
     }
 
     /// Records the completion of a kernel change.
-    pub fn answered(&mut self, now: Time, change: u64, ok: bool) {
-        let Commits { done, refused, seconds } = &mut self.counted.commits;
+    pub fn commit_finished(&mut self, now: Time, change: u64, ok: bool) {
+        let Commits { done, refused, seconds } = &mut self.counters.commits;
         *if ok { done } else { refused } += 1;
         let took =
-            self.asked.take_if(|(id, _)| *id == change).map_or(Duration::ZERO, |(_, at)| now.since(at));
+            self.in_flight.take_if(|(id, _)| *id == change).map_or(Duration::ZERO, |(_, at)| now.since(at));
         *seconds += took.as_secs_f64();
     }
 
     /// Counts a health check result.
-    pub fn tried(&mut self, outcome: &Tried) {
-        let tries = self.counted.checks.entry(outcome.service.clone()).or_default();
+    pub fn record_check(&mut self, outcome: &Tried) {
+        let tries = self.counters.checks.entry(outcome.service.clone()).or_default();
         *if outcome.result.is_ok() { &mut tries.passed } else { &mut tries.failed } += 1;
     }
 }

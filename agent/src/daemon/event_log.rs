@@ -10,14 +10,14 @@ use onemac_core::time::Time;
 
 use crate::observe::conditions::Unhealthy;
 use crate::observe::conditions::event::{describe, hold_text, slices_moved};
-use crate::observe::events::{Events, Kind, Level, News};
+use crate::observe::events::{Events, Kind, Level, NewEvent};
 
 /// Idle time after which a planned handover is considered complete. All of its steps are reported as one event.
 const QUIET: Duration = Duration::from_secs(1);
 /// How long the host must wait without serving before this is reported. Shorter waits are a normal part of startup.
-const HELD: Duration = Duration::from_secs(3);
+const HOLD_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// Quiet period after which another machine using this host's name is reported again.
-const NAMED: Duration = Duration::from_secs(10);
+const DUPLICATE_NAME_QUIET_PERIOD: Duration = Duration::from_secs(10);
 
 /// Tracks the events reported so far, to avoid duplicates.
 #[derive(Default)]
@@ -35,7 +35,7 @@ pub struct EventLog {
     /// Hosts reported as alive.
     alive: BTreeSet<String>,
     /// Services reported as unhealthy, as (host, service) pairs. A host of `None` is the local host.
-    ill: BTreeSet<(Option<String>, String)>,
+    unhealthy: BTreeSet<(Option<String>, String)>,
     moves: Option<Moves>,
 }
 
@@ -53,22 +53,24 @@ impl EventLog {
     }
 
     /// Logs an event from the core.
-    pub fn note(&mut self, now: Time, event: &Event) {
+    pub fn record(&mut self, now: Time, event: &Event) {
         // The core retries a rejected change ten times per second.
         let again = std::mem::replace(&mut self.refused, *event == Event::KernelRefused) && self.refused;
         // Every heartbeat from a machine using this host's name triggers this event.
-        let named = matches!(event, Event::NameHeard { .. });
-        if again || named && self.named.replace(now).is_some_and(|at| now.since(at) < NAMED) {
+        let named = matches!(event, Event::DuplicateName { .. });
+        if again
+            || named && self.named.replace(now).is_some_and(|at| now.since(at) < DUPLICATE_NAME_QUIET_PERIOD)
+        {
             return;
         }
         let (level, text) = describe(event);
         if let Event::Holding { why } = event {
-            self.hold_back(now, why, &text);
+            self.record_hold(now, why, &text);
         }
         match (self.kind(now, event), level) {
             (Some(kind), _) => {
                 let (host, service) = (host(event).cloned(), service(event).cloned());
-                self.events.tell(News { kind, level, host, service, servers: Vec::new(), text });
+                self.events.emit(NewEvent { kind, level, host, service, servers: Vec::new(), text });
             }
             (None, level) => match event {
                 // Brief waits occur on every start. If one persists, `settle` reports it with advice.
@@ -80,9 +82,9 @@ impl EventLog {
     }
 
     /// Reports completed handovers and persistent waits. Should be called about once per second.
-    pub fn settle(&mut self, now: Time) {
-        if let Some((_, why)) = self.hold.take_if(|(since, _)| now.since(*since) >= HELD) {
-            self.events.tell(News::warning(Kind::HoldsBack, why));
+    pub fn flush_pending(&mut self, now: Time) {
+        if let Some((_, why)) = self.hold.take_if(|(since, _)| now.since(*since) >= HOLD_REPORT_DELAY) {
+            self.events.emit(NewEvent::warning(Kind::NotServing, why));
         }
         // The individual steps have already been logged.
         let Some(Moves { acquired, released, owned, .. }) =
@@ -90,7 +92,11 @@ impl EventLog {
         else {
             return;
         };
-        self.events.keep(News::new(Kind::SlicesMoved, Level::Info, slices_moved(acquired, released, owned)));
+        self.events.record(NewEvent::new(
+            Kind::SlicesMoved,
+            Level::Info,
+            slices_moved(acquired, released, owned),
+        ));
     }
 
     /// Returns the operator event kind, or `None` if the event is only logged or has already been reported.
@@ -107,14 +113,14 @@ impl EventLog {
             }
             Event::ViewChanged { .. }
             | Event::Agreed { .. }
-            | Event::NameHeard { .. }
+            | Event::DuplicateName { .. }
             | Event::Holding { .. } => return None,
             Event::HostAlive { host, .. } => {
                 return self.alive.insert(host.clone()).then_some(Kind::HostAlive);
             }
-            Event::HostGone { host, .. } | Event::HostDeaf { host } => {
+            Event::HostDown { host, .. } | Event::HostIsolated { host } => {
                 self.forget(host);
-                Kind::HostGone
+                Kind::HostDown
             }
             Event::Left { host } => {
                 host.iter().for_each(|host| self.forget(host));
@@ -130,35 +136,35 @@ impl EventLog {
                 }
                 return None;
             }
-            Event::Health { ill, .. } => {
+            Event::Health { health_failure, .. } => {
                 let key = (host(event).cloned(), service(event).cloned().unwrap_or_default());
-                return match ill {
-                    None => self.ill.remove(&key).then_some(Kind::ServiceWell),
+                return match health_failure {
+                    None => self.unhealthy.remove(&key).then_some(Kind::ServiceHealthy),
                     Some(why) if !Unhealthy::decode(why).is_fault() => None,
-                    Some(_) => self.ill.insert(key).then_some(Kind::ServiceIll),
+                    Some(_) => self.unhealthy.insert(key).then_some(Kind::ServiceUnhealthy),
                 };
             }
-            Event::Sight { blind: true } => Kind::Unreached,
-            Event::Sight { blind: false } => Kind::Reached,
+            Event::DeliveryChanged { no_delivery: true } => Kind::DeliveryFailed,
+            Event::DeliveryChanged { no_delivery: false } => Kind::DeliveryRestored,
             Event::KernelRefused => Kind::KernelRefused,
-            Event::Stalled { .. } | Event::LeaseLapsed | Event::Unrenewed => {
+            Event::Stalled { .. } | Event::LeaseExpired | Event::RenewalFailed => {
                 // Slices acquired during this incarnation are lost along with it.
                 self.moves = None;
-                Kind::LeaseLapsed
+                Kind::LeaseExpired
             }
-            Event::Deaf | Event::Unanswered | Event::Outvoted { .. } | Event::NewerVersion { .. } => {
-                Kind::Rejoins
+            Event::Isolated | Event::Unreachable | Event::Outvoted { .. } | Event::NewerVersion { .. } => {
+                Kind::Rejoining
             }
-            Event::Commanded { .. } => Kind::Operator,
-            Event::DefinitionChanged => Kind::Definition,
-            Event::Stays { .. } => Kind::HostStays,
+            Event::AdminChange { .. } => Kind::Operator,
+            Event::ConfigChanged => Kind::Config,
+            Event::LeaveCancelled { .. } => Kind::ShutdownCancelled,
             Event::Leaving { .. } => Kind::HostLeaving,
         };
         Some(kind)
     }
 
     /// Records why the host is waiting. The same reason is not reported again if only the hosts involved change.
-    fn hold_back(&mut self, now: Time, why: &HoldReason, text: &str) {
+    fn record_hold(&mut self, now: Time, why: &HoldReason, text: &str) {
         let held = Some(discriminant(why));
         if std::mem::replace(&mut self.held, held) != held {
             let listens = matches!(why, HoldReason::Listening { .. });
@@ -169,19 +175,21 @@ impl EventLog {
     /// Clears the liveness and health state of a host that is down or has left.
     fn forget(&mut self, host: &str) {
         self.alive.remove(host);
-        self.ill.retain(|(ill, _)| ill.as_deref() != Some(host));
+        self.unhealthy.retain(|(ill, _)| ill.as_deref() != Some(host));
     }
 }
 
 /// Returns the remote host that an event refers to, or `None` if it refers to the local host.
 fn host(event: &Event) -> Option<&String> {
     match event {
-        Event::HostAlive { host, .. } | Event::HostGone { host, .. } | Event::HostDeaf { host } => Some(host),
+        Event::HostAlive { host, .. } | Event::HostDown { host, .. } | Event::HostIsolated { host } => {
+            Some(host)
+        }
         Event::Leaving { host }
-        | Event::Stays { host }
+        | Event::LeaveCancelled { host }
         | Event::Left { host }
         | Event::Health { host, .. }
-        | Event::Commanded { host, .. } => host.as_ref(),
+        | Event::AdminChange { host, .. } => host.as_ref(),
         _ => None,
     }
 }
@@ -196,9 +204,9 @@ fn service(event: &Event) -> Option<&String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::messages::UNTRIED;
+    use crate::control::messages::NOT_YET_CHECKED;
 
-    fn told(log: &EventLog) -> Vec<(Kind, String, String)> {
+    fn reported(log: &EventLog) -> Vec<(Kind, String, String)> {
         log.events.after(0).into_iter().map(|event| (event.kind, event.host, event.text)).collect()
     }
 
@@ -208,22 +216,26 @@ mod tests {
         let health = |host: Option<&str>, why: Option<&str>| Event::Health {
             host: host.map(Into::into),
             service: "dns".into(),
-            ill: why.map(Into::into),
+            health_failure: why.map(Into::into),
         };
         let (ill, there) = (|why| health(None, why), |why| health(Some("b"), why));
         // Every agent emits these events at startup, both locally and on other hosts.
-        for event in [ill(Some(UNTRIED)), ill(None), there(Some(UNTRIED)), there(None)] {
-            log.note(Time(0), &event);
+        for event in [ill(Some(NOT_YET_CHECKED)), ill(None), there(Some(NOT_YET_CHECKED)), there(None)] {
+            log.record(Time(0), &event);
         }
-        assert_eq!(told(&log), []);
+        assert_eq!(reported(&log), []);
         for event in [ill(Some("refused")), ill(Some("no answer")), there(Some("SERVFAIL")), ill(None)] {
-            log.note(Time(0), &event);
+            log.record(Time(0), &event);
         }
-        let told: Vec<_> = told(&log).into_iter().map(|(kind, host, _)| (kind, host)).collect();
+        let told: Vec<_> = reported(&log).into_iter().map(|(kind, host, _)| (kind, host)).collect();
         let at = |kind, host: &str| (kind, host.to_owned());
         assert_eq!(
             told,
-            [at(Kind::ServiceIll, "me"), at(Kind::ServiceIll, "b"), at(Kind::ServiceWell, "me")]
+            [
+                at(Kind::ServiceUnhealthy, "me"),
+                at(Kind::ServiceUnhealthy, "b"),
+                at(Kind::ServiceHealthy, "me")
+            ]
         );
     }
 
@@ -232,40 +244,40 @@ mod tests {
         let mut log = EventLog::new(Events::new("c", "me"));
         let at = |ms: u64| Time(ms * 1_000_000);
         for (ms, acquired, released, owned) in [(0, 100, 0, 100), (500, 50, 3, 147), (900, 3, 0, 150)] {
-            log.note(at(ms), &Event::SlicesMoved { acquired, released, owned });
-            log.settle(at(ms + 90));
+            log.record(at(ms), &Event::SlicesMoved { acquired, released, owned });
+            log.flush_pending(at(ms + 90));
         }
-        assert_eq!(told(&log), []);
-        log.settle(at(1900));
-        log.settle(at(2900));
+        assert_eq!(reported(&log), []);
+        log.flush_pending(at(1900));
+        log.flush_pending(at(2900));
         let text = "this host took over 153 slices and released 3; it now owns 150";
-        assert_eq!(told(&log), [(Kind::SlicesMoved, "me".into(), text.into())]);
+        assert_eq!(reported(&log), [(Kind::SlicesMoved, "me".into(), text.into())]);
     }
 
     #[test]
     fn host_up_is_reported_once_per_outage() {
         let mut log = EventLog::new(Events::new("c", "me"));
         let alive = |incarnation| Event::HostAlive { host: "b".into(), incarnation };
-        let gone = Event::HostGone { host: "b".into(), silent_ms: 900 };
+        let gone = Event::HostDown { host: "b".into(), silent_ms: 900 };
         for event in [alive(1), alive(2), gone, alive(3)] {
-            log.note(Time(0), &event);
+            log.record(Time(0), &event);
         }
-        let kinds: Vec<Kind> = told(&log).into_iter().map(|(kind, ..)| kind).collect();
-        assert_eq!(kinds, [Kind::HostAlive, Kind::HostGone, Kind::HostAlive]);
+        let kinds: Vec<Kind> = reported(&log).into_iter().map(|(kind, ..)| kind).collect();
+        assert_eq!(kinds, [Kind::HostAlive, Kind::HostDown, Kind::HostAlive]);
     }
 
     #[test]
     fn reports_only_persistent_holds() {
         let mut log = EventLog::new(Events::new("c", "me"));
         let at = |ms: u64| Time(ms * 1_000_000);
-        let deaf = Event::Holding { why: HoldReason::Deaf };
-        log.note(at(0), &deaf);
-        log.note(at(900), &Event::Holding { why: HoldReason::Listening { missing: vec!["b".into()] } });
-        log.settle(at(9000));
-        assert_eq!(told(&log), []);
-        log.note(at(10_000), &deaf);
-        (11..20).for_each(|s| log.settle(at(s * 1000)));
-        let kinds: Vec<Kind> = told(&log).into_iter().map(|(kind, ..)| kind).collect();
-        assert_eq!(kinds, [Kind::HoldsBack]);
+        let deaf = Event::Holding { why: HoldReason::Isolated };
+        log.record(at(0), &deaf);
+        log.record(at(900), &Event::Holding { why: HoldReason::Listening { missing: vec!["b".into()] } });
+        log.flush_pending(at(9000));
+        assert_eq!(reported(&log), []);
+        log.record(at(10_000), &deaf);
+        (11..20).for_each(|s| log.flush_pending(at(s * 1000)));
+        let kinds: Vec<Kind> = reported(&log).into_iter().map(|(kind, ..)| kind).collect();
+        assert_eq!(kinds, [Kind::NotServing]);
     }
 }

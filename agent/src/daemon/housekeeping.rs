@@ -11,7 +11,7 @@ use super::announcements::Announcements;
 use super::context::Context;
 use super::event_counts::EventCounts;
 use super::event_log::EventLog;
-use super::surroundings::Surroundings;
+use super::local_checks::LocalChecks;
 use super::systemd::Systemd;
 use crate::kernel::Kernel;
 use crate::observe::log::Losses;
@@ -24,7 +24,7 @@ pub struct Housekeeping {
     pub counts: EventCounts,
     pub observers: Observers,
     event_log: EventLog,
-    surroundings: Surroundings,
+    surroundings: LocalChecks,
     announcements: Announcements,
     losses: Losses,
     due: Time,
@@ -34,13 +34,13 @@ impl Housekeeping {
     pub fn new(now: Time, context: &Context) -> Self {
         let events = context.warnings.events();
         let mut observers = Observers::default();
-        observers.start(&context.definition, context.run_dir.clone(), events.before_own());
+        observers.start(&context.config, context.run_dir.clone(), events.initial_id());
         Housekeeping {
             systemd: Systemd::open(now),
             counts: EventCounts::new(),
             observers,
             event_log: EventLog::new(events.clone()),
-            surroundings: Surroundings::new(now),
+            surroundings: LocalChecks::new(now),
             announcements: Announcements::default(),
             losses: Losses::default(),
             due: now,
@@ -48,28 +48,28 @@ impl Housekeeping {
     }
 
     /// Applies a new configuration, in which observers, addresses and ports may have changed.
-    pub fn follow(&mut self, now: Time, context: &Context) {
-        self.observers.start(&context.definition, context.run_dir.clone(), context.warnings.events().last());
-        (self.surroundings, self.announcements) = (Surroundings::new(now), Announcements::default());
+    pub fn reconfigure(&mut self, now: Time, context: &Context) {
+        self.observers.start(&context.config, context.run_dir.clone(), context.warnings.events().last_id());
+        (self.surroundings, self.announcements) = (LocalChecks::new(now), Announcements::default());
     }
 
     /// Counts and logs an event from the core.
-    pub fn note(&mut self, now: Time, event: &Event) {
-        self.counts.note(event);
-        self.event_log.note(now, event);
+    pub fn record_event(&mut self, now: Time, event: &Event) {
+        self.counts.record_event(event);
+        self.event_log.record(now, event);
     }
 
     /// Runs the once-per-second tasks if they are due, and returns whether they ran.
-    pub fn turn(&mut self, now: Time, context: &Context, kernel: &Arc<Kernel>, serves: bool) -> bool {
+    pub fn tick(&mut self, now: Time, context: &Context, kernel: &Arc<Kernel>, serves: bool) -> bool {
         if now < self.due {
             return false;
         }
         self.due = now + INTERVAL;
         self.losses = context.log.warn_of_losses(self.losses, &context.warnings);
         context.warnings.expire(now);
-        self.event_log.settle(now);
-        self.surroundings.look(now, context, kernel);
-        self.announcements.turn(now, serves, kernel);
+        self.event_log.flush_pending(now);
+        self.surroundings.tick(now, context, kernel);
+        self.announcements.tick(now, serves, kernel);
         self.observers.check(&context.warnings);
         true
     }

@@ -5,34 +5,34 @@ use std::collections::BTreeSet;
 use onemac_core::node::{Partition, Status};
 use onemac_core::report::HostState;
 use onemac_core::view::Cluster;
-use onemac_decisions::definitions::Definitions;
+use onemac_decisions::configs::Configs;
 
 use crate::control::messages::Problem;
 use crate::observe::conditions::Condition;
 
 /// Returns a warning with advice if no host would be serving after this one leaves. Returns `None` if another host
 /// would serve, or if none is serving now.
-pub fn cost_of_leaving(definitions: &Definitions, status: &Status) -> Option<Problem> {
-    let me = &definitions.me.name;
-    if !status.state.serves() {
+pub fn quorum_loss_warning(configs: &Configs, status: &Status) -> Option<Problem> {
+    let me = &configs.me.name;
+    if !status.state.is_serving() {
         return None;
     }
     let stays = |state| !matches!(state, HostState::Leaving | HostState::Left);
     let stay = status.hosts.iter().filter(|h| h.name != *me && h.alive && stays(h.report.state));
     let stay = stay.map(|h| h.name.clone()).collect();
-    let start = definitions.start();
+    let start = configs.start_params();
     cost(start.partition, &start.cluster, me, &stay)
 }
 
 /// Returns the same warning, given the set `stay` of live hosts that will remain.
 fn cost(partition: Partition, cluster: &Cluster, me: &str, stay: &BTreeSet<String>) -> Option<Problem> {
-    if stay.is_empty() || partition.suffices(cluster, |h| stay.contains(h)) {
+    if stay.is_empty() || partition.allows_serving(cluster, |h| stay.contains(h)) {
         return None;
     }
     let absent: Vec<String> =
         cluster.hosts.keys().filter(|h| *h != me && !stay.contains(*h)).cloned().collect();
     let restores_quorum =
-        |h: &&String| partition.suffices(cluster, |other| stay.contains(other) || other == *h);
+        |h: &&String| partition.allows_serving(cluster, |other| stay.contains(other) || other == *h);
     let sufficient: Vec<String> = absent.iter().filter(restores_quorum).cloned().collect();
     let one_suffices = !sufficient.is_empty();
     let condition = Condition::LeavingLosesQuorum {
@@ -48,12 +48,12 @@ fn cost(partition: Partition, cluster: &Cluster, me: &str, stay: &BTreeSet<Strin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use onemac_core::view::DefinitionId;
+    use onemac_core::view::ConfigId;
 
-    fn said(hosts: &[&str], me: &str, stay: &[&str]) -> String {
+    fn warning_text(hosts: &[&str], me: &str, stay: &[&str]) -> String {
         let cluster = Cluster {
             name: "test".into(),
-            definition: DefinitionId([0; 16]),
+            config: ConfigId([0; 16]),
             slices: 16,
             hosts: hosts.iter().map(|h| ((*h).to_owned(), 1)).collect(),
             services: Vec::new(),
@@ -65,21 +65,24 @@ mod tests {
 
     #[test]
     fn warns_when_leaving_would_lose_quorum() {
-        assert_eq!(said(&["a", "b"], "b", &["a"]), "", "the first host counts for half");
-        assert!(said(&["a", "b"], "a", &["b"]).ends_with(
+        assert_eq!(warning_text(&["a", "b"], "b", &["a"]), "", "the first host counts for half");
+        assert!(warning_text(&["a", "b"], "a", &["b"]).ends_with(
             "1 of 2 hosts (b) would have no quorum; add a host, or remove a from the configuration and run `onemac reload` \
              on every host"
         ));
-        assert_eq!(said(&["a", "b", "c"], "a", &["b", "c"]), "");
-        assert!(said(&["a", "b", "c"], "b", &["c"]).contains("start one of these hosts first: a, or"));
+        assert_eq!(warning_text(&["a", "b", "c"], "a", &["b", "c"]), "");
         assert!(
-            said(&["a", "b", "c", "d", "e"], "b", &["c"])
+            warning_text(&["a", "b", "c"], "b", &["c"]).contains("start one of these hosts first: a, or")
+        );
+        assert!(
+            warning_text(&["a", "b", "c", "d", "e"], "b", &["c"])
                 .contains("start more of these hosts first: a, d, e, or")
         );
         assert!(
-            said(&["a", "b", "c", "d"], "b", &["d"]).contains("start one of these hosts first: a, or"),
+            warning_text(&["a", "b", "c", "d"], "b", &["d"])
+                .contains("start one of these hosts first: a, or"),
             "half with the first"
         );
-        assert_eq!(said(&["a"], "a", &[]), "", "nobody stays, and that is no news");
+        assert_eq!(warning_text(&["a"], "a", &[]), "", "nobody stays, and that is no news");
     }
 }

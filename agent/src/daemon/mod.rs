@@ -10,6 +10,7 @@ mod event_counts;
 pub mod event_log;
 mod housekeeping;
 mod leaving;
+mod local_checks;
 mod probes;
 mod protocol;
 mod real_servers;
@@ -19,7 +20,6 @@ mod secrets;
 mod signals;
 mod slice_states;
 mod status;
-mod surroundings;
 mod systemd;
 mod transports;
 
@@ -30,18 +30,18 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use onemac_core::node::{Checkpoint, Input, Start};
+use onemac_core::node::{Checkpoint, Input, StartParams};
 use onemac_core::report::HostState;
 use onemac_decisions::agent::Agent;
-use onemac_decisions::definitions::{Definitions, Named};
+use onemac_decisions::configs::{Configs, HashedConfig};
 use onemac_decisions::frames::Frames;
-use onemac_rules::Wanted;
+use onemac_rules::DesiredState;
 use tokio::sync::mpsc;
 
 use self::checks::Checks;
 use self::connection_lists::Connections;
 use self::context::Context;
-use self::driver::{Driver, Ended, Inputs, NoticeSources, Requests};
+use self::driver::{Driver, ExitState, Inputs, NoticeSources, Requests};
 use self::housekeeping::Housekeeping;
 use self::probes::Probes;
 use self::real_servers::RealServers;
@@ -53,7 +53,7 @@ use crate::config::secret::Secrets;
 use crate::config::setup;
 use crate::control::{server, socket_path};
 use crate::director::forwards::{Hosts, Neighbours};
-use crate::director::{ipvs, neighbours, saved::Saved};
+use crate::director::{ipvs, neighbours, saved::SavedState};
 use crate::gossip::anti_entropy::{AntiEntropy, Identity};
 use crate::gossip::beacon::Beacon;
 use crate::gossip::socket::{GossipSocket, Incoming};
@@ -76,10 +76,10 @@ use crate::util::random;
 struct Endpoints {
     socket: Arc<GossipSocket>,
     incoming: mpsc::Receiver<Incoming>,
-    definitions: Definitions,
+    configs: Configs,
     /// Whether the config file differs from the active configuration and still has to be reloaded.
     unread: bool,
-    questions: mpsc::Receiver<server::Question>,
+    questions: mpsc::Receiver<server::ControlRequest>,
     signals: Signals,
     files: RunFiles,
     real_servers: RealServers,
@@ -96,45 +96,46 @@ pub async fn run(
     run_dir: &Path,
     log: Log,
 ) -> Result<()> {
-    let read = setup::load_definition(file);
-    let killed = run_files::of_killed_agent(run_dir, host, &read);
+    let read = setup::load_config(file);
+    let killed = run_files::killed_agent_config(run_dir, host, &read);
     let unread = killed.is_some();
-    let definition = killed.map_or(read, Ok)?;
-    let host = setup::pick_host(&definition, host)?.clone();
-    let secrets = Secrets::load(&setup::secret_path(file, &definition))?;
+    let config = killed.map_or(read, Ok)?;
+    let host = setup::pick_host(&config, host)?.clone();
+    let secrets = Secrets::load(&setup::secret_path(file, &config))?;
     let open = |path: &Path| Recorder::open(path).map_err(cannot!("record to {}", path.display()));
-    let recorder = record.map_or(Ok(Recorder::off()), open)?;
-    let _lock = Lock::take()?;
+    let recorder = record.map_or(Ok(Recorder::disabled()), open)?;
+    let _lock = Lock::acquire()?;
     fs::create_dir_all(run_dir).map_err(cannot!("create the run directory {}", run_dir.display()))?;
-    let _run_dir_lock = Lock::take_run_dir(run_dir)?;
-    let events = Events::open(run_dir, &definition.cluster, &host.name);
+    let _run_dir_lock = Lock::acquire_run_dir(run_dir)?;
+    let events = Events::open(run_dir, &config.cluster, &host.name);
     let warnings = Warnings::new(events.clone());
     memory::lock(&warnings);
     // Use an absolute path, which stays valid if the process is restarted from another directory.
     let (key, file) = (*secrets.hash_key(), std::path::absolute(file).unwrap_or_else(|_| file.into()));
-    let named = Named::new(definition.clone(), &key);
-    let mut kept = run_files::kept(run_dir);
+    let named = HashedConfig::new(config.clone(), &key);
+    let mut kept = run_files::load_config_state(run_dir);
     let generation = GenerationFile::open(&file, &named, &mut kept);
-    let definitions = Definitions::new(named, key, host.clone(), file.display().to_string(), kept);
+    let configs = Configs::new(named, key, host.clone(), file.display().to_string(), kept);
     let context = Context {
-        definition,
+        config,
         host,
         secrets,
         run: run_files::next_incarnation(run_dir)?,
         file,
         run_dir: run_dir.into(),
-        program: std::env::current_exe().map_err(Failure::failed)?,
+        binary: std::env::current_exe().map_err(Failure::failed)?,
         warnings: warnings.clone(),
         log,
     };
-    let name = definitions.start().cluster.definition;
-    let (socket, incoming) = open_socket(&context, &definitions).await?;
+    let name = configs.start_params().cluster.config;
+    let (socket, incoming) = open_socket(&context, &configs).await?;
     let questions = server::open(&socket_path(run_dir), events)?;
     let signals = Signals::open()?;
 
     let mut file = CheckpointFile::new(run_dir, &context.host.name, name, warnings.clone());
     let last = file.take_over();
-    let neighbours = match neighbours::survey(&context.definition, &context.host.interface).await {
+    let neighbours = match neighbours::validate_direct_servers(&context.config, &context.host.interface).await
+    {
         // The previous agent was serving despite this error and has live connections, so continue.
         Err(error) if last.is_some() => {
             tracing::warn!("{error}");
@@ -142,42 +143,41 @@ pub async fn run(
         }
         surveyed => surveyed?,
     };
-    let saved = Saved::load(run_dir);
-    let Context { definition, host, secrets, .. } = &context;
-    let forwards = saved.forwards(definition, &Hosts::new(definition, host), neighbours);
-    let wanted = Wanted { forwards, ..setup::wanted(definition, host, secrets) };
+    let saved = SavedState::load(run_dir);
+    let Context { config, host, secrets, .. } = &context;
+    let forwards = saved.forwards(config, &Hosts::new(config, host), neighbours);
+    let wanted = DesiredState { forwards, ..setup::initial_state(config, host, secrets) };
     // Set up IPVS before clients arrive, and while a failure still leaves the system unchanged.
-    let virtual_services = ipvs::Wanted::new(saved.virtual_services(definition), definition.into()).await?;
+    let virtual_services = ipvs::DesiredState::new(saved.virtual_services(config), config.into()).await?;
     let table = ipvs::Table::start(run_dir, &warnings, &virtual_services)?;
     let real_servers = RealServers::new(run_dir.to_owned(), saved, wanted.forwards.clone(), table.clone());
-    let hosts: Vec<IpAddr> = definition.hosts.iter().map(|h| h.gossip.ip()).collect();
-    let result =
-        match Kernel::bring_up(wanted, definition.xdp, run_dir, last.is_some(), &hosts, warnings).await {
-            Ok((kernel, leftover, commits)) => {
-                let (kernel, checkpoint) = (Arc::new(kernel), last.and_then(|last| last.core));
-                let files = RunFiles { checkpoint: file, generation, recorder };
-                let endpoints = Endpoints {
-                    socket,
-                    incoming,
-                    definitions,
-                    unread,
-                    questions,
-                    signals,
-                    files,
-                    real_servers,
-                    checkpoint,
-                };
-                let served = serve(context, Arc::clone(&kernel), leftover, commits, endpoints).await;
-                if let Ok(Ended::KernelServes) = served {
-                    leave_kernel(run_dir);
-                }
-                let failures = kernel.tear_down().await;
-                failures.iter().for_each(|failure| tracing::error!("{failure}"));
-                served.and(failures.into_iter().next().map_or(Ok(()), Err))
+    let hosts: Vec<IpAddr> = config.hosts.iter().map(|h| h.gossip.ip()).collect();
+    let result = match Kernel::bring_up(wanted, config.xdp, run_dir, last.is_some(), &hosts, warnings).await {
+        Ok((kernel, leftover, commits)) => {
+            let (kernel, checkpoint) = (Arc::new(kernel), last.and_then(|last| last.core));
+            let files = RunFiles { checkpoint: file, generation, recorder };
+            let endpoints = Endpoints {
+                socket,
+                incoming,
+                configs,
+                unread,
+                questions,
+                signals,
+                files,
+                real_servers,
+                checkpoint,
+            };
+            let served = serve(context, Arc::clone(&kernel), leftover, commits, endpoints).await;
+            if let Ok(ExitState::KernelStillServing) = served {
+                exit_without_teardown(run_dir);
             }
-            Err(error) => Err(error),
-        };
-    let result = result.and(table.end());
+            let failures = kernel.tear_down().await;
+            failures.iter().for_each(|failure| tracing::error!("{failure}"));
+            served.and(failures.into_iter().next().map_or(Ok(()), Err))
+        }
+        Err(error) => Err(error),
+    };
+    let result = result.and(table.shutdown());
     let _ = fs::remove_file(socket_path(run_dir));
     run_files::remove(run_dir, false);
     result
@@ -185,7 +185,7 @@ pub async fn run(
 
 /// Exits without cleaning up, as a crash would, so that an agent started right away can resume without breaking
 /// connections. If none starts, a child process removes the leftover state.
-fn leave_kernel(run_dir: &Path) -> ! {
+fn exit_without_teardown(run_dir: &Path) -> ! {
     let _ = fs::remove_file(socket_path(run_dir));
     let program = std::env::current_exe().unwrap_or_else(|_| "onemac".into());
     let mut remover = Command::new(program);
@@ -203,11 +203,11 @@ async fn serve(
     leftover: Leftover,
     commits: mpsc::UnboundedReceiver<Committed>,
     endpoints: Endpoints,
-) -> Result<Ended> {
+) -> Result<ExitState> {
     let Endpoints {
         socket,
         incoming,
-        definitions,
+        configs,
         unread,
         questions,
         signals,
@@ -215,16 +215,16 @@ async fn serve(
         real_servers,
         checkpoint,
     } = endpoints;
-    let Context { definition, host, .. } = &context;
+    let Context { config, host, .. } = &context;
     let (gossip_in, gossip_queue) = mpsc::channel(256);
     let (bodies, spread_bodies) = mpsc::unbounded_channel();
     let me = Identity {
-        cluster: definition.cluster.clone(),
+        cluster: config.cluster.clone(),
         host: host.name.clone(),
         address: host.gossip,
         incarnation: context.run,
     };
-    let seeds: Vec<SocketAddr> = definitions.peers().into_keys().collect();
+    let seeds: Vec<SocketAddr> = configs.peers().into_keys().collect();
     let anti_entropy = AntiEntropy::start(me, &seeds, Arc::clone(&socket), gossip_queue, bodies).await;
     let anti_entropy = anti_entropy.map_err(|e| failed!("cannot start gossip: {e:#}"))?;
     let known = kernel.path_state().await;
@@ -232,37 +232,38 @@ async fn serve(
     let beacon =
         Beacon::open(index).map_err(cannot!("open the layer 2 heartbeat socket on {}", host.interface))?;
 
-    conntrack::tell(&setup::follow(definition).services.into_iter().collect::<Vec<_>>());
+    conntrack::log_tracked_services(
+        &setup::connection_tracking(config).services.into_iter().collect::<Vec<_>>(),
+    );
     conntrack::watch(context.warnings.clone())?;
 
-    let start = Start {
+    let start = StartParams {
         mac,
         incarnation: context.run,
         leftover: slice_states::for_core(&leftover.services),
         lease_until: leftover.lease_until,
         checkpoint,
-        ..definitions.start()
+        ..configs.start_params()
     };
     let header = RunHeader { start, at: clock::now() };
-    let frames = Frames::new(&definition.cluster, &context.secrets.frame_keys(), mac);
-    let mut agent = Agent::new(clock::now(), header.node(), definitions, frames, random::bytes()?);
+    let frames = Frames::new(&config.cluster, &context.secrets.frame_keys(), mac);
+    let mut agent = Agent::new(clock::now(), header.node(), configs, frames, random::bytes()?);
     // This cannot fail because the queue is empty.
-    let _ = files.recorder.note(Entry::Header(Box::new(header)));
-    agent.record(files.recorder.is_on());
+    let _ = files.recorder.record(Entry::Header(Box::new(header)));
+    agent.set_recording(files.recorder.is_active());
     let continued = agent.state() != HostState::Joining;
     let mut probes = Probes::new(clock::now(), &context);
     if let Some(mac) = kernel.held_by {
-        probes.answers.held_by(clock::now(), mac);
-        agent.handle(clock::now(), Input::Answered { by: Some(mac) });
+        probes.resolution.set_vip_holder(clock::now(), mac);
+        agent.handle(clock::now(), Input::VipProbeReply { by: Some(mac) });
     }
-    agent.begin(clock::now(), leftover.lease_until, run_files::decided(&context.run_dir));
+    agent.restore(clock::now(), leftover.lease_until, run_files::load_overrides(&context.run_dir));
 
-    let path = kernel.guard(known.clone());
-    let (frame_watch, frames) =
-        frame_watch::open(path.clone(), definition.timing.heartbeat, &context.warnings)?;
+    let path = kernel.spawn_monitor(known.clone());
+    let (frame_watch, frames) = frame_watch::open(path.clone(), config.timing.heartbeat, &context.warnings)?;
     let alarm = Alarm::new().map_err(cannot!("create a timer"))?;
     let sources = NoticeSources { bodies: spread_bodies, frames, path, commits, questions, signals };
-    let inputs = Inputs { alarm, incoming, gossip_in, notices: sources.merge(anti_entropy.ended()) };
+    let inputs = Inputs { alarm, incoming, gossip_in, notices: sources.merge(anti_entropy.terminated()) };
     let transports = Transports::new(socket, anti_entropy, beacon, frame_watch, context.warnings.clone());
     let mut driver = Driver {
         agent,
@@ -275,19 +276,19 @@ async fn serve(
         connections: Connections::new()?,
         files,
         requests: Requests::default(),
-        house: Housekeeping::new(clock::now(), &context),
+        housekeeping: Housekeeping::new(clock::now(), &context),
         context,
     };
-    driver.find_gossip();
-    driver.follow_services(continued)?;
+    driver.update_network_info();
+    driver.reconfigure_services(continued)?;
     // The configuration may have revoked some operator overrides, and a resuming agent may have more state to save.
-    driver.keep();
+    driver.persist_state();
     if unread {
         tracing::warn!(
             "the config file has changed since the previous agent was killed; continuing with the previously active \
              configuration and reloading the new one"
         );
-        driver.read_file_again();
+        driver.reload_and_log();
     }
     if !up {
         driver.handle(Input::Link { up });
@@ -297,10 +298,10 @@ async fn serve(
 
 async fn open_socket(
     context: &Context,
-    definitions: &Definitions,
+    configs: &Configs,
 ) -> Result<(Arc<GossipSocket>, mpsc::Receiver<Incoming>)> {
     let me = &context.host;
-    let peers = definitions.peers().into_iter().collect();
+    let peers = configs.peers().into_iter().collect();
     let socket = GossipSocket::open(me.gossip, context.secrets.keys(), context.run, peers).await;
     let socket = socket.map_err(|e| {
         let advice = match e.kind() {

@@ -1,7 +1,7 @@
 //! Tracks the hosts' protocol versions while some of them run an older release.
 
 use onemac_core::node::{HostStatus, Node, Status};
-use onemac_core::report::SPEAKS;
+use onemac_core::report::PROTOCOL_VERSION;
 
 use crate::control::messages::{Problem, Protocol, Warning};
 use crate::observe::conditions::Condition;
@@ -9,15 +9,19 @@ use crate::observe::conditions::Condition;
 /// Returns the protocol versions supported by this host and the other live hosts.
 pub fn protocol(me: &str, node: &Node, status: &Status) -> Protocol {
     let others = status.hosts.iter().filter(|h| h.alive && h.name != me);
-    let spoken = others.map(|h: &HostStatus| (h.name.clone(), node.speaks(&h.name)));
-    let earlier: Vec<(String, u8)> = spoken.filter(|(_, speaks)| *speaks < SPEAKS).collect();
-    let cluster = earlier.iter().map(|(_, speaks)| *speaks).min().unwrap_or(SPEAKS);
-    Protocol { speaks: SPEAKS, cluster, waits_for: earlier.into_iter().map(|(host, _)| host).collect() }
+    let spoken = others.map(|h: &HostStatus| (h.name.clone(), node.protocol_version(&h.name)));
+    let earlier: Vec<(String, u8)> = spoken.filter(|(_, speaks)| *speaks < PROTOCOL_VERSION).collect();
+    let cluster = earlier.iter().map(|(_, speaks)| *speaks).min().unwrap_or(PROTOCOL_VERSION);
+    Protocol {
+        supported: PROTOCOL_VERSION,
+        cluster,
+        waits_for: earlier.into_iter().map(|(host, _)| host).collect(),
+    }
 }
 
 /// Returns a note for operators while an upgrade is in progress.
-pub fn note(protocol: &Protocol) -> Option<Warning> {
-    let Protocol { speaks: own_protocol, cluster: cluster_protocol, waits_for: hosts } = protocol.clone();
+pub fn upgrade_note(protocol: &Protocol) -> Option<Warning> {
+    let Protocol { supported: own_protocol, cluster: cluster_protocol, waits_for: hosts } = protocol.clone();
     (!hosts.is_empty())
         .then(|| Problem::from(Condition::MixedVersions { hosts, cluster_protocol, own_protocol }).into())
 }

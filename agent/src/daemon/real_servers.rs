@@ -7,20 +7,20 @@ use std::time::Duration;
 
 use onemac_config::{Method, ServerAddress};
 use onemac_core::time::Time;
-use onemac_decisions::for_core::check_service;
+use onemac_decisions::core_config::check_service;
 use onemac_rules::Forward;
 use tokio::sync::mpsc::{Receiver, UnboundedSender};
 
 use super::context::Context;
 use crate::control::messages::BackendRequest;
-use crate::director::astray::Astray;
 use crate::director::changes::{self, Changes};
 use crate::director::command::BackendCommand;
 use crate::director::engine;
 use crate::director::forwards::Hosts;
 use crate::director::ipvs::Table;
-use crate::director::saved::Saved;
-use crate::director::shares::{self, Others, Share};
+use crate::director::pinned::PinnedConnections;
+use crate::director::saved::SavedState;
+use crate::director::shares::{self, PeerShares, Share};
 use crate::director::updates::{Instruction, Servers, Update};
 use crate::director::worker;
 use crate::gossip::peer_message::PeerMessage;
@@ -31,81 +31,81 @@ use crate::util::error::{Failure, Result};
 
 /// Interval at which the full set of changes is sent to one other host, in round-robin order, so that a host that
 /// missed a change catches up.
-const TELL: Duration = Duration::from_secs(1);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct RealServers {
     run_dir: PathBuf,
     /// Initial state, held until the worker thread takes it.
-    saved: Option<(Saved, Vec<Forward>)>,
+    saved: Option<(SavedState, Vec<Forward>)>,
     table: Table,
     changes: Changes,
     /// Channels to the worker thread, or `None` until a configuration defines real servers.
     worker: Option<(UnboundedSender<Instruction>, Receiver<Update>)>,
     /// Most recently reported servers, by service.
-    told: BTreeMap<String, Servers>,
+    reported: BTreeMap<String, Servers>,
     due: Time,
     /// Number of times the full set of changes has been sent, used to pick the next host.
     turn: usize,
     /// Queued messages for the other directors that run this release.
-    to_tell: Vec<PeerMessage>,
+    outbox: Vec<PeerMessage>,
     /// The servers' connections and traffic through other directors, and when this director last reported its own
     /// counts.
-    others: Others,
+    others: PeerShares,
     shared: Time,
 }
 
 impl RealServers {
     /// Creates the state. `forwarded` holds the servers that the rules were initially installed with.
-    pub fn new(run_dir: PathBuf, saved: Saved, forwarded: Vec<Forward>, table: Table) -> Self {
+    pub fn new(run_dir: PathBuf, saved: SavedState, forwarded: Vec<Forward>, table: Table) -> Self {
         RealServers {
             run_dir,
             table,
             changes: saved.changes.clone(),
             saved: Some((saved, forwarded)),
             worker: None,
-            told: BTreeMap::new(),
+            reported: BTreeMap::new(),
             due: clock::now(),
             turn: 0,
-            to_tell: Vec::new(),
-            others: Others::default(),
+            outbox: Vec::new(),
+            others: PeerShares::default(),
             shared: Time::default(),
         }
     }
 
     /// Starts managing the real servers of the active configuration. `continued` is true if this agent has just resumed
     /// the previous agent's incarnation.
-    pub fn follow(
+    pub fn reconfigure(
         &mut self,
         context: &Context,
         kernel: &Kernel,
         device: &str,
         continued: bool,
     ) -> Result<()> {
-        let definition = &context.definition;
+        let config = &context.config;
         let is_forwarded = |service: &onemac_config::Service| service.backends.is_some();
-        self.told.retain(|name, _| definition.service(name).is_some_and(is_forwarded));
-        if self.changes.end_contradicted(&context.host.name, &definition.services) {
+        self.reported.retain(|name, _| config.service(name).is_some_and(is_forwarded));
+        if self.changes.cancel_conflicting(&context.host.name, &config.services) {
             tracing::info!("the new configuration overrides conflicting runtime changes to real servers");
             self.instruct(Instruction::Changes(self.changes.clone()));
         }
-        if !definition.services.iter().any(is_forwarded) && self.worker.is_none() {
+        if !config.services.iter().any(is_forwarded) && self.worker.is_none() {
             return Ok(());
         }
         if let Some((mut saved, forwarded)) = self.saved.take() {
             saved.changes = self.changes.clone();
             saved.continued = continued;
-            let tell = Box::new(kernel.netfilter.forwarder());
+            let tell = Box::new(kernel.netfilter.forward_updater());
             self.worker =
                 Some(worker::start(self.run_dir.clone(), saved, forwarded, tell, self.table.clone())?);
-            for (service, by) in engine::told(definition) {
+            for (service, by) in engine::describe_all(config) {
                 tracing::info!("{service} is forwarded by {by}");
             }
         }
         let base = context.file.parent().map(PathBuf::from).unwrap_or_default();
-        let definition = Box::new(definition.clone());
-        let hosts = Hosts::new(&definition, &context.host);
+        let config = Box::new(config.clone());
+        let hosts = Hosts::new(&config, &context.host);
         let (device, seed) = (device.to_owned(), context.secrets.hash_seed());
-        self.instruct(Instruction::Follow { definition, hosts, base, device, seed });
+        self.instruct(Instruction::Reconfigure { config, hosts, base, device, seed });
         Ok(())
     }
 
@@ -116,7 +116,7 @@ impl RealServers {
     }
 
     /// Waits for the next update from the worker thread. Never completes if there are no real servers.
-    pub async fn news(&mut self) -> Option<Update> {
+    pub async fn next_update(&mut self) -> Option<Update> {
         match &mut self.worker {
             Some((_, news)) => news.recv().await,
             None => std::future::pending().await,
@@ -125,51 +125,54 @@ impl RealServers {
 
     /// Processes an update from the worker thread. Returns each service along with the reason, if any, why this host
     /// cannot forward it.
-    pub fn take(&mut self, news: Option<Update>, events: &Events) -> Result<Vec<(String, Option<String>)>> {
+    pub fn handle_update(
+        &mut self,
+        news: Option<Update>,
+        events: &Events,
+    ) -> Result<Vec<(String, Option<String>)>> {
         let news =
             news.ok_or_else(|| Failure::failed("the real server monitoring thread exited unexpectedly"))?;
-        news.health_changes.into_iter().for_each(|change| events.tell(change.into_event()));
-        self.told = news.servers;
-        self.to_tell.extend(news.astray.into_iter().map(PeerMessage::Astray));
+        news.health_changes.into_iter().for_each(|change| events.emit(change.into_event()));
+        self.reported = news.servers;
+        self.outbox.extend(news.pinned.into_iter().map(PeerMessage::PinnedConnections));
         if clock::now() >= self.shared + shares::INTERVAL {
             self.shared = clock::now();
-            self.to_tell.extend(shares::own(&self.told).into_iter().map(PeerMessage::Shares));
+            self.outbox.extend(shares::local_shares(&self.reported).into_iter().map(PeerMessage::Shares));
         }
-        Ok(news.ill.into_iter().collect())
+        Ok(news.unhealthy.into_iter().collect())
     }
 
     /// Returns the real servers of a service, as seen by this host.
-    pub fn of(&self, service: &str) -> Servers {
-        self.told.get(service).cloned().unwrap_or_default()
+    pub fn for_service(&self, service: &str) -> Servers {
+        self.reported.get(service).cloned().unwrap_or_default()
     }
 
     /// Returns a service's real servers with the counts of the other live `hosts` included, and the hosts whose counts
     /// are missing.
-    pub fn of_cluster(&self, service: &str, hosts: &[&str]) -> (Servers, Vec<String>) {
-        let (mut servers, now) = (self.of(service), clock::now());
+    pub fn cluster_totals(&self, service: &str, hosts: &[&str]) -> (Servers, Vec<String>) {
+        let (mut servers, now) = (self.for_service(service), clock::now());
         if servers.listed.is_empty() {
             return (servers, Vec::new());
         }
         for server in &mut servers.listed {
             server.cluster = self.others.sum(now, service, server, hosts);
         }
-        (servers, self.others.silent(now, hosts.iter().copied()))
+        (servers, self.others.missing_hosts(now, hosts.iter().copied()))
     }
 
     /// Records the counts reported by another director.
-    pub fn shares(&mut self, from: &str, shares: Vec<Share>) {
-        self.others.heard(clock::now(), from, shares);
+    pub fn record_shares(&mut self, from: &str, shares: Vec<Share>) {
+        self.others.record(clock::now(), from, shares);
     }
 
     /// Applies an operator command on this host. The change is then sent to the other hosts immediately.
-    pub fn change(&mut self, context: &Context, request: BackendRequest) -> Result<String> {
-        let with_backends: Vec<_> =
-            context.definition.services.iter().filter(|s| s.backends.is_some()).collect();
+    pub fn apply_command(&mut self, context: &Context, request: BackendRequest) -> Result<String> {
+        let with_backends: Vec<_> = context.config.services.iter().filter(|s| s.backends.is_some()).collect();
         let names = || with_backends.iter().map(|s| s.name.as_str()).collect::<Vec<_>>().join(", ");
         let service = match (&request.service, &with_backends[..]) {
             (Some(name), _) => {
-                check_service(&context.definition, name).map_err(Failure::usage)?;
-                context.definition.service(name)
+                check_service(&context.config, name).map_err(Failure::usage)?;
+                context.config.service(name)
             }
             (None, [one]) => Some(*one),
             (None, []) => None,
@@ -184,35 +187,33 @@ impl RealServers {
         if let (BackendCommand::Add(_), Some((ServerAddress::Ip(ip), _))) =
             (request.command, changes::parse(&request.server))
         {
-            if context.definition.vips.contains(&ip) {
+            if context.config.vips.contains(&ip) {
                 return Err(usage!(
                     "{ip} is a VIP; specify the real server's own address, or `local` for the directors themselves"
                 ));
             }
-            let why = match service
-                .backends
-                .as_ref()
-                .filter(|_| context.definition.is_host(ip))
-                .map(|it| it.method)
-            {
-                Some(Method::Direct) => Some("so it can only be added as a real server in the config file"),
-                Some(Method::Tunnel) => {
-                    Some("which cannot be a tunnel endpoint; use another server, or `local`")
-                }
-                Some(Method::Nat) | None => None,
-            };
+            let why =
+                match service.backends.as_ref().filter(|_| context.config.is_host(ip)).map(|it| it.method) {
+                    Some(Method::Direct) => {
+                        Some("so it can only be added as a real server in the config file")
+                    }
+                    Some(Method::Tunnel) => {
+                        Some("which cannot be a tunnel endpoint; use another server, or `local`")
+                    }
+                    Some(Method::Nat) | None => None,
+                };
             why.map_or(Ok(()), |why| Err(usage!("{ip} is a host of this cluster, {why}")))?;
         }
-        let told = self.of(&service.name);
+        let told = self.for_service(&service.name);
         let me = &context.host.name;
-        let said = self.changes.carry_out(me, service, &told, &request.server, request.command)?;
+        let said = self.changes.apply_command(me, service, &told, &request.server, request.command)?;
         tracing::info!("operator command: {said}");
         self.instruct(Instruction::Changes(self.changes.clone()));
         Ok(said)
     }
 
     /// Merges the runtime changes received from another host.
-    pub fn heard(&mut self, from: &str, changes: Changes) {
+    pub fn merge_changes(&mut self, from: &str, changes: Changes) {
         if self.changes.merge(changes) {
             tracing::info!("received runtime changes to real servers from {from}");
             self.instruct(Instruction::Changes(self.changes.clone()));
@@ -220,17 +221,17 @@ impl RealServers {
     }
 
     /// Records another director's pinned connections, whose servers cannot be derived from the slots.
-    pub fn astray(&self, astray: Astray) {
-        self.instruct(Instruction::Astray(astray));
+    pub fn record_pinned(&self, astray: PinnedConnections) {
+        self.instruct(Instruction::Pinned(astray));
     }
 
     /// Takes the queued messages, to be sent to the directors whose protocol version supports them.
-    pub fn messages(&mut self) -> Vec<PeerMessage> {
-        std::mem::take(&mut self.to_tell)
+    pub fn take_messages(&mut self) -> Vec<PeerMessage> {
+        std::mem::take(&mut self.outbox)
     }
 
     /// Returns a message containing all runtime changes, for the other hosts.
-    pub fn message(&self) -> PeerMessage {
+    pub fn changes_message(&self) -> PeerMessage {
         PeerMessage::RealServers(self.changes.clone())
     }
 
@@ -240,8 +241,8 @@ impl RealServers {
     }
 
     /// Returns the next host among `peers` to send the changes to.
-    pub fn next(&mut self, mut peers: Vec<String>) -> Option<String> {
-        self.due = clock::now() + TELL;
+    pub fn next_peer(&mut self, mut peers: Vec<String>) -> Option<String> {
+        self.due = clock::now() + SYNC_INTERVAL;
         peers.sort();
         self.turn += 1;
         (!peers.is_empty()).then(|| peers.swap_remove(self.turn % peers.len()))

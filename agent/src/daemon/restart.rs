@@ -16,39 +16,40 @@ use socket2::{Domain, Protocol, SockRef};
 use tokio::task::JoinSet;
 
 use super::context::Context;
-use crate::control::messages::{VERSION, speaks_ours};
-use crate::control::server::Answer;
+use crate::control::messages::{VERSION, is_compatible_version};
+use crate::control::server::ReplySender;
 use crate::util::error::{Failure, Result};
 
 /// Maximum time that a restart waits for handovers to finish.
 const SETTLE: Duration = Duration::from_secs(3);
 
 /// Result of validating the binary, and the operator's reply channel.
-pub type Checked = (Result<()>, Answer);
+pub type CheckResult = (Result<()>, ReplySender);
 
 /// State of the restart in progress, if any.
 #[derive(Default)]
 pub struct Restart {
     /// Deadline for handovers to finish, and the operator's reply channel.
-    pub pending: Option<(Time, Answer)>,
+    pub pending: Option<(Time, ReplySender)>,
     /// Whether the lease was renewed in this loop iteration.
     pub renewed: bool,
     /// Binary validations in progress.
-    pub checks: JoinSet<Checked>,
+    pub checks: JoinSet<CheckResult>,
 }
 
 impl Restart {
     /// Validates the binary on a separate thread.
-    pub fn check(&mut self, context: &Context, answer: Answer) {
+    pub fn check(&mut self, context: &Context, answer: ReplySender) {
         let (program, file, gossip) =
-            (context.program.clone(), context.file.clone(), context.host.gossip.ip());
-        self.checks
-            .spawn_blocking(move || (ensure_has(gossip).and_then(|()| try_out(&program, &file)), answer));
+            (context.binary.clone(), context.file.clone(), context.host.gossip.ip());
+        self.checks.spawn_blocking(move || {
+            (ensure_local_address(gossip).and_then(|()| validate_binary(&program, &file)), answer)
+        });
     }
 
     /// If validation succeeded, schedules the restart for when all handovers have finished. Otherwise rejects the
     /// request.
-    pub fn decide(&mut self, now: Time, (result, answer): Checked) {
+    pub fn decide(&mut self, now: Time, (result, answer): CheckResult) {
         match result {
             Ok(()) => self.pending = Some((now + SETTLE, answer)),
             Err(why) => refuse(answer, why),
@@ -64,7 +65,7 @@ impl Restart {
 }
 
 /// Replies to the operator with the reason why the restart was rejected.
-pub fn refuse(answer: Answer, why: Failure) {
+pub fn refuse(answer: ReplySender, why: Failure) {
     let said = format!("{why}; the current agent keeps running");
     let _ = answer.send(Err(match why.code() {
         2 => Failure::usage(said),
@@ -75,12 +76,13 @@ pub fn refuse(answer: Answer, why: Failure) {
 /// Replaces this process with `program`. The host name is passed explicitly, because the machine's hostname may have
 /// changed. Returns only on failure.
 pub fn execute(program: &Path, host: &str) {
-    let error = Command::new(program).args(as_host(std::env::args_os().skip(1).collect(), host)).exec();
+    let error =
+        Command::new(program).args(with_host_argument(std::env::args_os().skip(1).collect(), host)).exec();
     tracing::error!("cannot execute {}: {error}; the current agent keeps running", program.display());
 }
 
 /// Appends `--host` to the agent's arguments unless it is already present.
-fn as_host(mut arguments: Vec<OsString>, host: &str) -> Vec<OsString> {
+fn with_host_argument(mut arguments: Vec<OsString>, host: &str) -> Vec<OsString> {
     let names_it = |argument: &OsString| argument == "--host" || argument.as_bytes().starts_with(b"--host=");
     if !arguments.iter().any(names_it) {
         arguments.extend(["--host".into(), host.into()]);
@@ -111,7 +113,7 @@ pub fn close_inherited() {
 
 /// Returns an error if this machine no longer has its gossip address. The new agent would be unable to bind to it and
 /// would exit.
-pub fn ensure_has(gossip: IpAddr) -> Result<()> {
+pub fn ensure_local_address(gossip: IpAddr) -> Result<()> {
     match UdpSocket::bind((gossip, 0)) {
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Err(failed!(
             "this host no longer has its gossip address {gossip}, which the other hosts use to reach it"
@@ -123,7 +125,7 @@ pub fn ensure_has(gossip: IpAddr) -> Result<()> {
 /// Validates a binary before a restart. A binary that cannot read the configuration would leave the kernel unattended
 /// until the lease expires. A binary with a different protocol version could not resume this incarnation, which would
 /// break its connections.
-fn try_out(program: &Path, file: &Path) -> Result<()> {
+fn validate_binary(program: &Path, file: &Path) -> Result<()> {
     let name = program.display();
     let run = |arguments: &[&OsStr]| {
         let output = Command::new(program).args(arguments).output();
@@ -137,7 +139,7 @@ fn try_out(program: &Path, file: &Path) -> Result<()> {
             output.status
         ));
     }
-    if !speaks_ours(&version) {
+    if !is_compatible_version(&version) {
         return Err(failed!(
             "the new binary {name} ({}) is not compatible with protocol {VERSION}, so it cannot be restarted in place. \
              Run `systemctl restart onemac` instead, which hands this host's clients over first; the new version starts \
@@ -169,7 +171,7 @@ mod tests {
             ("run --host ns2 --config a.yaml", "run --host ns2 --config a.yaml"),
             ("run --host=ns2", "run --host=ns2"),
         ] {
-            assert_eq!(as_host(arguments(before), "ns1"), arguments(after));
+            assert_eq!(with_host_argument(arguments(before), "ns1"), arguments(after));
         }
     }
 }

@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-use onemac_config::Definition;
+use onemac_config::ClusterConfig;
 use onemac_decisions::agent::Agent;
-use onemac_decisions::definitions::{Kept, needs_restart};
-use onemac_decisions::operator::Decided;
+use onemac_decisions::configs::{SavedState, needs_restart};
+use onemac_decisions::operator::OperatorOverrides;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -15,19 +15,19 @@ use crate::config::setup;
 use crate::storage::checkpoint::{self, CheckpointFile};
 use crate::storage::files;
 use crate::storage::generation_file::GenerationFile;
-use crate::storage::kernel_objects::Remembered;
+use crate::storage::kernel_objects::Persisted;
 use crate::storage::recording::{Entry, Recorder};
 use crate::util::clock;
 use crate::util::error::Result;
 
 /// The active configuration, in a format that `onemac check` can read.
-const IN_FORCE: &str = "definition.json";
+const ACTIVE_CONFIG: &str = "definition.json";
 /// Hosts that have been removed from the configuration but may still be running.
 const LEAVING: &str = "leaving.json";
 /// The last applied configuration, kept for hosts that were down at the time.
 const APPLIED: &str = "applied.json";
 /// Operator overrides (drains and weights).
-const DECIDED: &str = "operator.json";
+const OVERRIDES: &str = "operator.json";
 /// Key of the warning raised when the operator overrides cannot be saved.
 const WARNING: &str = "decisions";
 
@@ -41,21 +41,21 @@ pub struct RunFiles {
 impl RunFiles {
     /// Writes the core's inputs to the recording, if recording is enabled.
     pub fn record(&mut self, agent: &mut Agent, context: &Context) {
-        for (at, input) in agent.take_record() {
-            if let Err(why) = self.recorder.note(Entry::Told(at, input)) {
+        for (at, input) in agent.take_recording() {
+            if let Err(why) = self.recorder.record(Entry::Input(at, input)) {
                 let advice =
                     "start the agent with a --record file on a faster disk, or one with more free space";
                 context.warnings.raise("recording", why, advice);
-                agent.record(false);
+                agent.set_recording(false);
             }
         }
     }
 }
 
 /// Loads the configuration state saved by the previous agent.
-pub fn kept(run_dir: &Path) -> Kept {
-    Kept {
-        name: checkpoint::definition(run_dir),
+pub fn load_config_state(run_dir: &Path) -> SavedState {
+    SavedState {
+        name: checkpoint::config(run_dir),
         leaving: load(run_dir, LEAVING),
         applied: load(run_dir, APPLIED),
         history: None,
@@ -72,30 +72,33 @@ pub fn next_incarnation(run_dir: &Path) -> Result<u64> {
 }
 
 /// Loads the operator overrides made since the last boot.
-pub fn decided(run_dir: &Path) -> Decided {
-    load(run_dir, DECIDED)
+pub fn load_overrides(run_dir: &Path) -> OperatorOverrides {
+    load(run_dir, OVERRIDES)
 }
 
 /// Returns the active configuration of the running or killed agent.
-pub fn in_force(run_dir: &Path) -> Option<Definition> {
-    onemac_config::parse(IN_FORCE, &Remembered::<String>::load(run_dir, IN_FORCE).ok()?.value).ok()
+pub fn active_config(run_dir: &Path) -> Option<ClusterConfig> {
+    onemac_config::parse(ACTIVE_CONFIG, &Persisted::<String>::load(run_dir, ACTIVE_CONFIG).ok()?.value).ok()
 }
 
 /// Returns the configuration of a killed agent if the config file has changed since then. The next agent resumes with
 /// it to preserve connections, and then reloads the file as `onemac reload` does. Returns `None` if the file has
 /// changes that cannot be applied by a reload, since those are intended for a fresh start.
-pub fn of_killed_agent(run_dir: &Path, host: Option<&str>, file: &Result<Definition>) -> Option<Definition> {
-    let definition = in_force(run_dir)?;
-    let me = &setup::pick_host(&definition, host).ok()?.name;
-    let is_reloadable =
-        |file: &Definition| *file != definition && needs_restart(&definition, file, me).is_empty();
-    file.as_ref().ok().is_none_or(is_reloadable).then_some(definition)
+pub fn killed_agent_config(
+    run_dir: &Path,
+    host: Option<&str>,
+    file: &Result<ClusterConfig>,
+) -> Option<ClusterConfig> {
+    let config = active_config(run_dir)?;
+    let me = &setup::pick_host(&config, host).ok()?.name;
+    let is_reloadable = |file: &ClusterConfig| *file != config && needs_restart(&config, file, me).is_empty();
+    file.as_ref().ok().is_none_or(is_reloadable).then_some(config)
 }
 
 /// Saves the agent's configuration state and the operator overrides, if they have changed.
-pub fn keep(agent: &Agent, context: &Context) {
-    let (dir, kept) = (&context.run_dir, agent.definitions.kept());
-    let stored = store(dir, IN_FORCE, agent.definitions.in_force().to_yaml())
+pub fn save_state(agent: &Agent, context: &Context) {
+    let (dir, kept) = (&context.run_dir, agent.configs.saved_state());
+    let stored = store(dir, ACTIVE_CONFIG, agent.configs.active().to_yaml())
         .and(store(dir, LEAVING, kept.leaving.clone()))
         .and(store(dir, APPLIED, kept.applied.clone()));
     if let Err(error) = stored {
@@ -104,12 +107,12 @@ pub fn keep(agent: &Agent, context: &Context) {
              as it is then: {error}"
         );
     }
-    keep_decided(agent, context);
+    save_overrides(agent, context);
 }
 
 /// Saves the operator overrides, if they have changed.
-pub fn keep_decided(agent: &Agent, context: &Context) {
-    let failed = store(&context.run_dir, DECIDED, agent.decided()).err();
+pub fn save_overrides(agent: &Agent, context: &Context) {
+    let failed = store(&context.run_dir, OVERRIDES, agent.overrides()).err();
     let what = failed
         .map(|e| format!("cannot save this host's drain and weight settings, so they will be lost when the agent restarts: {e}"));
     context.warnings.set(WARNING, what, "free space in the run directory, then repeat the command");
@@ -118,14 +121,14 @@ pub fn keep_decided(agent: &Agent, context: &Context) {
 /// Removes the files that describe the kernel state once that state has been torn down, so that the next agent starts
 /// from its config file. If `all` is set, the operator overrides are removed too.
 pub fn remove(run_dir: &Path, all: bool) {
-    let decisions = [DECIDED, APPLIED].into_iter().filter(|_| all);
-    for name in [checkpoint::FILE, IN_FORCE].into_iter().chain(decisions) {
+    let decisions = [OVERRIDES, APPLIED].into_iter().filter(|_| all);
+    for name in [checkpoint::FILE, ACTIVE_CONFIG].into_iter().chain(decisions) {
         let _ = fs::remove_file(run_dir.join(name));
     }
 }
 
 fn load<T: Default + Serialize + DeserializeOwned>(run_dir: &Path, name: &str) -> T {
-    let kept = Remembered::load(run_dir, name).inspect_err(|error| tracing::warn!("{error}"));
+    let kept = Persisted::load(run_dir, name).inspect_err(|error| tracing::warn!("{error}"));
     kept.map(|kept| kept.value).unwrap_or_default()
 }
 
@@ -134,7 +137,7 @@ fn store<T: Default + PartialEq + Serialize + DeserializeOwned>(
     name: &str,
     value: T,
 ) -> Result<()> {
-    let mut kept = Remembered::load(run_dir, name)?;
+    let mut kept = Persisted::load(run_dir, name)?;
     if kept.value == value {
         return Ok(());
     }

@@ -36,7 +36,7 @@ pub fn reread(context: &Context, status: &Status, speaks: &HashMap<String, PeerS
              seed"
         ));
     }
-    let living = living(status, &context.host.name, speaks);
+    let living = live_peers(status, &context.host.name, speaks);
     let unheard = cut_off(&context.secrets.ids(), &secrets.ids(), &living);
     if secrets != context.secrets && !unheard.is_empty() {
         return Err(usage!(
@@ -51,7 +51,7 @@ pub fn reread(context: &Context, status: &Status, speaks: &HashMap<String, PeerS
 }
 
 /// Describes which secrets are now accepted.
-pub fn accepted(secrets: &Secrets) -> String {
+pub fn describe_accepted(secrets: &Secrets) -> String {
     match secrets.ids()[..] {
         [first, second] => format!("secrets {first} and {second} are accepted"),
         _ => format!("only secret {} is accepted", list(&secrets.ids())),
@@ -63,11 +63,11 @@ pub fn problem(context: &Context, status: &Status, speaks: &HashMap<String, Peer
     let me = &context.host.name;
     let dead = status.hosts.iter().filter(|h| h.name != *me && !h.alive);
     let (accepted, file) = (context.secrets.ids(), context.secret_path().display().to_string());
-    let stage = stage(&accepted, &living(status, me, speaks), dead.map(|h| h.name.clone()).collect())?;
+    let stage = stage(&accepted, &live_peers(status, me, speaks), dead.map(|h| h.name.clone()).collect())?;
     Some(Condition::SecretRotation { accepted, file, stage }.into())
 }
 
-fn living<'a>(status: &'a Status, me: &str, speaks: &HashMap<String, PeerSecrets>) -> Vec<Peer<'a>> {
+fn live_peers<'a>(status: &'a Status, me: &str, speaks: &HashMap<String, PeerSecrets>) -> Vec<Peer<'a>> {
     let others = status.hosts.iter().filter(|h: &&HostStatus| h.name != me && h.alive);
     let peer =
         |h: &'a HostStatus| Peer { name: &h.name, speaks: speaks.get(&h.name).cloned().unwrap_or_default() };

@@ -34,29 +34,29 @@ impl Signals {
 
 /// How to interpret a termination signal.
 #[derive(Debug, PartialEq, Eq)]
-pub enum End {
+pub enum TerminationSignal {
     /// The first signal, which starts a graceful shutdown.
     First,
     /// A duplicate of the first signal.
-    Same,
+    Duplicate,
     /// A second signal, which makes the agent exit immediately.
     Second,
 }
 
 /// Remembers when the signal that started the shutdown arrived.
 #[derive(Default)]
-pub struct Ends(Option<Time>);
+pub struct TerminationTracker(Option<Time>);
 
-impl Ends {
+impl TerminationTracker {
     /// Records a termination signal. `leaves` is false if the operator has cancelled the shutdown since the previous
     /// signal.
-    pub fn note(&mut self, now: Time, leaves: bool) -> End {
+    pub fn record(&mut self, now: Time, leaves: bool) -> TerminationSignal {
         match self.0.filter(|_| leaves) {
-            Some(at) if now.since(at) < SAME_SIGNAL => End::Same,
-            Some(_) => End::Second,
+            Some(at) if now.since(at) < SAME_SIGNAL => TerminationSignal::Duplicate,
+            Some(_) => TerminationSignal::Second,
             None => {
                 self.0 = Some(now);
-                End::First
+                TerminationSignal::First
             }
         }
     }
@@ -68,9 +68,16 @@ mod tests {
 
     #[test]
     fn second_signal_counts_only_after_delay_while_leaving() {
-        let mut ends = Ends::default();
-        let mut at = |ms, leaves| ends.note(Time::from_millis(ms), leaves);
-        assert_eq!([at(1000, true), at(1499, true), at(1500, true)], [End::First, End::Same, End::Second]);
-        assert_eq!([at(9000, false), at(9001, true)], [End::First, End::Same], "after `resume`");
+        let mut ends = TerminationTracker::default();
+        let mut at = |ms, leaves| ends.record(Time::from_millis(ms), leaves);
+        assert_eq!(
+            [at(1000, true), at(1499, true), at(1500, true)],
+            [TerminationSignal::First, TerminationSignal::Duplicate, TerminationSignal::Second]
+        );
+        assert_eq!(
+            [at(9000, false), at(9001, true)],
+            [TerminationSignal::First, TerminationSignal::Duplicate],
+            "after `resume`"
+        );
     }
 }

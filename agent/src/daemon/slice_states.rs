@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use onemac_config::Definition;
+use onemac_config::ClusterConfig;
 use onemac_core::slice_states::{ServiceSlices, SliceState as CoreState, SliceStates};
 use onemac_rules::{MacAddr, Service, SliceState};
 
@@ -12,14 +12,14 @@ use crate::config::setup;
 /// Returns all configured services with the slice states that the core requests. Packets cannot be relayed to a host
 /// whose MAC address is unknown, so such a slice accepts only its existing connections.
 pub fn services(
-    definition: &Definition,
+    config: &ClusterConfig,
     states: &SliceStates,
     mac_of: &dyn Fn(&str) -> Option<[u8; 6]>,
 ) -> Vec<Service> {
-    let mut services = setup::kernel_services(definition);
+    let mut services = setup::kernel_services(config);
     for service in &mut services {
         let Some(held) = states.get(&service.name) else { continue };
-        let all = (0..definition.slices).map(|slice| (slice, state(held, slice, mac_of)));
+        let all = (0..config.slices).map(|slice| (slice, state(held, slice, mac_of)));
         service.slices = all.filter(|(_, state)| *state != SliceState::Foreign).collect();
     }
     services
@@ -30,7 +30,7 @@ fn state(held: &ServiceSlices, slice: u32, mac_of: &dyn Fn(&str) -> Option<[u8; 
         CoreState::Foreign => SliceState::Foreign,
         CoreState::Own => SliceState::Own,
         CoreState::Shared => SliceState::Shared,
-        CoreState::Heir => SliceState::Heir,
+        CoreState::Successor => SliceState::Successor,
         CoreState::Taking => SliceState::Taking,
         CoreState::Moving => SliceState::Moving,
         CoreState::Incoming => SliceState::Incoming,
@@ -50,7 +50,7 @@ pub fn for_core(services: &BTreeMap<String, BTreeMap<u32, SliceState>>) -> Slice
             match state {
                 SliceState::Foreign => continue,
                 SliceState::Own => held.accepted.insert(slice),
-                SliceState::Shared | SliceState::Heir | SliceState::Taking => {
+                SliceState::Shared | SliceState::Successor | SliceState::Taking => {
                     held.shared.insert(slice) && held.accepted.insert(slice)
                 }
                 SliceState::Moving | SliceState::Relaying(_) | SliceState::Incoming => {
@@ -65,7 +65,7 @@ pub fn for_core(services: &BTreeMap<String, BTreeMap<u32, SliceState>>) -> Slice
 #[cfg(test)]
 mod tests {
     const CORE: &str = include_str!("../../core/src/slice_states.rs");
-    const RULES: &str = include_str!("../../../rules/src/wanted/service.rs");
+    const RULES: &str = include_str!("../../../rules/src/desired/service.rs");
     const PAGE: &str = include_str!("../../../docs/ruleset.md");
 
     /// Returns the variant names of the `SliceState` enum in a source file.

@@ -7,28 +7,29 @@ use std::net::IpAddr;
 
 use onemac_config::{Keyword, Mode};
 use onemac_core::node::{HostStatus, ServiceStatus, Status as CoreStatus};
-use onemac_core::report::{Claims, HostState, Left};
+use onemac_core::report::{Claims, HostState, RemainingConnections};
 use onemac_core::service::Ineligible;
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
-use onemac_core::view::DefinitionId;
+use onemac_core::view::ConfigId;
 use onemac_decisions::agent::Agent;
-use onemac_decisions::for_core::check_service;
+use onemac_decisions::core_config::check_service;
 
 use self::problems::excluded;
 use super::checks::Checks;
 use super::conntrack_scan::ConntrackScanner;
 use super::context::Context;
 use super::housekeeping::Housekeeping;
-use super::leaving::cost_of_leaving;
-use super::probes::{Probes, answers};
+use super::leaving::quorum_loss_warning;
+use super::probes::{Probes, resolution};
 use super::real_servers::RealServers;
 use super::transports::Transports;
 use super::{protocol, secrets};
 use crate::config::secret::SecretId;
 use crate::config::setup;
 use crate::control::messages::{
-    Counters, Host, Moving, Owner, Service, Slice, Slices, Staged, Standing, Status, View, Warning,
+    Counters, Host, MovingSlice, Owner, Service, ServiceEligibility, Slice, Slices, StagedConfig, Status,
+    View, Warning,
 };
 use crate::director::engine;
 use crate::director::updates::Servers;
@@ -44,11 +45,11 @@ pub struct Snapshot<'a> {
     pub scanner: &'a ConntrackScanner,
     pub checks: &'a Checks,
     pub real_servers: &'a RealServers,
-    pub house: &'a Housekeeping,
+    pub housekeeping: &'a Housekeeping,
     pub probes: &'a Probes,
     pub path: &'a PathState,
     /// State of the XDP program, which drops packets before they reach the rules.
-    pub xdp: xdp::Told,
+    pub xdp: xdp::XdpStatus,
 }
 
 /// Returns the hosts that claim a slice.
@@ -60,10 +61,10 @@ fn claimants(claims: &BTreeMap<&str, Claims>, service: &str, slice: u32) -> Vec<
 impl Snapshot<'_> {
     /// Collects the counters from the driver and the other components.
     fn counters(&self) -> Counters {
-        let deliveries = &self.house.observers.deliveries;
+        let deliveries = &self.housekeeping.observers.deliveries;
         // Omit the checks of services that a reload has removed.
-        let mut checks = self.house.counts.counted.checks.clone();
-        checks.retain(|service, _| self.context.definition.service(service).is_some());
+        let mut checks = self.housekeeping.counts.counters.checks.clone();
+        checks.retain(|service, _| self.context.config.service(service).is_some());
         Counters {
             checks,
             datagrams: self.transports.socket.counts.list(),
@@ -71,7 +72,7 @@ impl Snapshot<'_> {
             events_delivered: deliveries.delivered,
             events_undelivered: deliveries.undelivered,
             log_lines_lost: self.context.log.losses().lines,
-            ..self.house.counts.counted.clone()
+            ..self.housekeeping.counts.counters.clone()
         }
     }
 
@@ -85,49 +86,48 @@ impl Snapshot<'_> {
         let mut problems = self.problems(&core, lease_ms);
         problems.extend(secrets::problem(context, &core, &speaks));
         problems.extend(self.probes.problems(&core));
-        problems.extend(answers::problems(&context.host.name, &core, node, &context.definition));
+        problems.extend(resolution::problems(&context.host.name, &core, node, &context.config));
         let mut warnings = context.warnings.list();
         warnings.extend(problems.iter().cloned().map(Into::into));
         let protocol = protocol::protocol(&context.host.name, node, &core);
         let mut notes: Vec<Warning> =
-            cost_of_leaving(&node.definitions, &core).into_iter().map(Into::into).collect();
-        notes.extend(protocol::note(&protocol));
-        let of_definition = context.definition.notes().into_iter();
+            quorum_loss_warning(&node.configs, &core).into_iter().map(Into::into).collect();
+        notes.extend(protocol::upgrade_note(&protocol));
+        let of_config = context.config.notes().into_iter();
         notes.extend(
-            of_definition
-                .map(|note| Warning::new(note.what, note.advice).code(&codes::config::CONFIG_ADVICE)),
+            of_config.map(|note| Warning::new(note.what, note.advice).code(&codes::config::CONFIG_ADVICE)),
         );
-        let leaving = node.definitions.kept().leaving.values();
-        let staged = |(id, waits)| Staged { definition: short(id), waits_for: Vec::from_iter(waits) };
+        let leaving = node.configs.saved_state().leaving.values();
+        let staged = |(id, waits)| StagedConfig { config: short_id(id), waits_for: Vec::from_iter(waits) };
         Status {
-            cluster: context.definition.cluster.clone(),
+            cluster: context.config.cluster.clone(),
             host: context.host.name.clone(),
-            state: word(core.state),
+            state: state_name(core.state),
             view: View { id: core.view.map(|id| id.to_string()), agreed: core.agreed, disagreed_ms },
             lease_ms,
-            expiry_ms: setup::timing(&context.definition).expiry().as_millis() as u64,
+            expiry_ms: setup::timing(&context.config).expiry().as_millis() as u64,
             problems,
             warnings,
             notes,
             hosts: core.hosts.iter().map(|h| self.host(h, speaks.get(&h.name))).collect(),
-            leaving: leaving.filter(|host| node.hears(host)).cloned().collect(),
+            leaving: leaving.filter(|host| node.is_peer_alive(host)).cloned().collect(),
             services: core.services.iter().map(|s| self.service(s, &core)).collect(),
-            sees: self.probes.sees(now, &core, &context.host.name),
+            probes_received: self.probes.reception_matrix(now, &core, &context.host.name),
             conntrack: conntrack::table(),
             xdp: self.xdp.mode.into(),
             xdp_dropped: self.xdp.dropped,
             incarnation: node.incarnation(),
             run: context.run,
-            definition: short(node.definition()),
+            config: short_id(node.config()),
             staged: node.staged().map(staged),
             moving: self.moving(),
-            slices: context.definition.slices,
-            device: self.path.name.clone(),
+            slices: context.config.slices,
+            interface: self.path.name.clone(),
             counters: self.counters(),
-            mac: context.definition.mac.to_string(),
-            vips: context.definition.vips.clone(),
+            mac: context.config.mac.to_string(),
+            vips: context.config.vips.clone(),
             secrets: names(&context.secrets.ids()),
-            program: context.as_program(),
+            process: context.process_info(),
             protocol,
         }
     }
@@ -137,7 +137,7 @@ impl Snapshot<'_> {
             _ if h.heard_ms.is_none() => "unknown".into(),
             HostState::Left => "left".into(),
             _ if !h.alive => "gone".into(),
-            state => word(state),
+            state => state_name(state),
         }
     }
 
@@ -147,36 +147,36 @@ impl Snapshot<'_> {
         let living = Some(&h.report).filter(|_| h.alive);
         let count =
             |service: &String| living.and_then(|report| report.claims.get(service)).map_or(0, SliceSet::len);
-        let services = setup::services(&self.context.definition).into_iter();
-        let left = living.map_or(Left::default(), |report| report.left);
-        let wire_heard = self.agent.exchange.frame_heard(&h.name);
+        let services = setup::services(&self.context.config).into_iter();
+        let left = living.map_or(RemainingConnections::default(), |report| report.left);
+        let wire_heard = self.agent.exchange.last_frame_from(&h.name);
         Host {
             name: h.name.clone(),
             state,
             alive: h.alive,
             weight: h.report.weight,
             heard_ms: h.heard_ms,
-            wire_ms: wire_heard.map(|at| self.now.since(at).as_millis() as u64),
+            last_frame_ms: wire_heard.map(|at| self.now.since(at).as_millis() as u64),
             seen_ms: self.probes.seen_ms(self.now, &h.name),
-            blind: living.is_some_and(|report| report.blind),
+            no_delivery: living.is_some_and(|report| report.no_delivery),
             slices: services.map(|service| (service.clone(), count(&service))).collect(),
             moving: living.map_or(0, |report| report.moving.values().map(SliceSet::len).sum()),
             connections: left.connections,
             oldest_s: left.oldest_s,
             drained: h.report.drained.iter().cloned().collect(),
-            services: self.standings(h),
+            services: self.eligibility_by_service(h),
             secret: speaks.and_then(|s| s.last).map(|id| id.to_string()),
             secrets: speaks.map(|s| names(&s.accepts)).unwrap_or_default(),
         }
     }
 
     fn service(&self, s: &ServiceStatus, core: &CoreStatus) -> Service {
-        let why = self.agent.healths.why(&s.name);
+        let why = self.agent.healths.unhealthy_reason(&s.name);
         let left = |until: Time| until.since(self.now).as_secs() + 1;
-        let written = self.context.definition.service(&s.name);
+        let written = self.context.config.service(&s.name);
         let others = core.hosts.iter().filter(|h| h.alive && h.name != self.context.host.name);
         let others: Vec<&str> = others.map(|h| h.name.as_str()).collect();
-        let (servers, uncounted) = self.real_servers.of_cluster(&s.name, &others);
+        let (servers, uncounted) = self.real_servers.cluster_totals(&s.name, &others);
         let Servers { listed, deviations, last_resort, traffic, per_second } = servers;
         Service {
             name: s.name.clone(),
@@ -187,8 +187,13 @@ impl Snapshot<'_> {
             drained: s.drained,
             healthy: why.is_none(),
             why,
-            held_out_s: self.agent.healths.held_until(&s.name).filter(|until| *until > self.now).map(left),
-            forwarded_by: written.and_then(|s| s.backends.as_ref()).map(engine::of),
+            held_down_s: self
+                .agent
+                .healths
+                .held_down_until(&s.name)
+                .filter(|until| *until > self.now)
+                .map(left),
+            forwarded_by: written.and_then(|s| s.backends.as_ref()).map(engine::describe),
             backends: listed,
             uncounted,
             deviations,
@@ -199,30 +204,30 @@ impl Snapshot<'_> {
     }
 
     fn mode(&self, service: &str) -> &'static str {
-        let written = self.context.definition.service(service);
+        let written = self.context.config.service(service);
         written.map_or(Mode::Shared, |s| s.mode).as_str()
     }
 
-    fn standings(&self, h: &HostStatus) -> BTreeMap<String, Standing> {
-        let services = setup::services(&self.context.definition);
-        services.into_iter().map(|s| (s.clone(), self.standing(h, &s))).collect()
+    fn eligibility_by_service(&self, h: &HostStatus) -> BTreeMap<String, ServiceEligibility> {
+        let services = setup::services(&self.context.config);
+        services.into_iter().map(|s| (s.clone(), self.eligibility(h, &s))).collect()
     }
 
     /// Returns the latest health check error for a service on a host, if the service is unhealthy there.
     fn health_reason(&self, h: &HostStatus, service: &str) -> Option<String> {
         match h.name == self.context.host.name {
-            true => self.agent.healths.why(service),
-            false => h.report.ill.get(service).cloned(),
+            true => self.agent.healths.unhealthy_reason(service),
+            false => h.report.health_failures.get(service).cloned(),
         }
     }
 
     /// Returns whether a host may serve a service and, if not, why.
-    fn standing(&self, h: &HostStatus, service: &str) -> Standing {
+    fn eligibility(&self, h: &HostStatus, service: &str) -> ServiceEligibility {
         use Ineligible::{
-            Absent, Blind, Companion, Drained, Ill, NoWeight, NotListed, NotServing, Off, Standby,
+            Absent, Drained, LinkedService, NoDelivery, NoWeight, NotListed, NotServing, Off, Standby,
         };
         // A newly started incarnation has no view yet.
-        let serves = h.report.state.serves();
+        let serves = h.report.state.is_serving();
         let ineligible = h.ineligible.get(service).or((!serves).then_some(&NotServing));
         let reason = self.health_reason(h, service);
         let health = reason.as_deref().map(Unhealthy::decode).map(|reason| match reason.is_fault() {
@@ -235,7 +240,7 @@ impl Snapshot<'_> {
             Some(Absent | NotServing) => Some(match self.state_of(h).as_str() {
                 "left" => "the host has left the cluster".into(),
                 "unknown" => "no heartbeat has been received from the host yet".into(),
-                _ if h.alive && h.report.definition != self.agent.definition() => {
+                _ if h.alive && h.report.config != self.agent.config() => {
                     "the host has a different configuration".into()
                 }
                 "serving" | "draining" => "the host is not part of the local membership view yet".into(),
@@ -243,9 +248,9 @@ impl Snapshot<'_> {
             }),
             Some(Drained) => Some("drained by an operator".into()),
             Some(NoWeight) => Some("the host has weight 0".into()),
-            Some(Blind) => Some("the host receives no VIP traffic".into()),
-            Some(Ill) => health.or_else(|| Some("unhealthy".into())),
-            Some(Companion) => {
+            Some(NoDelivery) => Some("the host receives no VIP traffic".into()),
+            Some(Ineligible::Unhealthy) => health.or_else(|| Some("unhealthy".into())),
+            Some(LinkedService) => {
                 Some("a service that must run on the same host is unhealthy or drained there".into())
             }
             Some(Standby) => Some("standby (another host is active)".into()),
@@ -253,22 +258,23 @@ impl Snapshot<'_> {
                 .or_else(|| excluded(h, service).map(|excluded| format!("the host {excluded}")))
                 .map(|why| format!("{why}; still serving because no other host is available")),
         };
-        let eligible = matches!(ineligible, None | Some(Blind | Companion | Ill | Standby));
+        let eligible =
+            matches!(ineligible, None | Some(NoDelivery | LinkedService | Ineligible::Unhealthy | Standby));
         let moving = Some(h.report.moving.get(service).filter(|_| h.alive).map_or(0, SliceSet::len));
-        Standing { eligible, healthy: reason.is_none(), why, moving }
+        ServiceEligibility { eligible, healthy: reason.is_none(), why, moving }
     }
 
     /// Returns the slices that have been handed over, with their remaining connections.
-    fn moving(&self) -> Vec<Moving> {
-        let drain = self.context.definition.timing.drain_timeout;
-        let moving = self.agent.moving().iter();
+    fn moving(&self) -> Vec<MovingSlice> {
+        let drain = self.context.config.timing.drain_timeout;
+        let moving = self.agent.moving_slices().iter();
         let slices =
             moving.flat_map(|(service, slices)| slices.iter().map(move |(s, at)| (service, *s, *at)));
         slices
             .map(|(service, slice, since)| {
                 let living = self.scanner.living.as_ref();
                 let found = living.map(|l| l.get(&(service.clone(), slice)).copied().unwrap_or_default());
-                Moving {
+                MovingSlice {
                     service: service.clone(),
                     slice,
                     connections: found.map(|f| f.count),
@@ -280,26 +286,26 @@ impl Snapshot<'_> {
     }
 
     /// Returns the status line shown by `systemctl status`.
-    pub fn line(&self) -> String {
+    pub fn status_line(&self) -> String {
         let status = self.agent.status(self.now);
         let alive = status.hosts.iter().filter(|h| h.alive).count();
         let owned: u32 = status.services.iter().map(|s| s.owned).sum();
-        let slices = self.context.definition.slices as usize * status.services.len();
-        let state = word(status.state);
+        let slices = self.context.config.slices as usize * status.services.len();
+        let state = state_name(status.state);
         format!("{state}, {owned} of {slices} slices, {alive} of {} hosts up", status.hosts.len())
     }
 
     /// Returns the output of `onemac owner`, or an error if the service does not exist.
     pub fn owner(&self, client: IpAddr, port: Option<u16>, service: Option<String>) -> Result<Owner, String> {
-        let first = || setup::services(&self.context.definition).into_iter().next().unwrap_or_default();
+        let first = || setup::services(&self.context.config).into_iter().next().unwrap_or_default();
         let service = service.unwrap_or_else(first);
-        check_service(&self.context.definition, &service)?;
-        setup::needs_port(&self.context.definition, &service, port)?;
+        check_service(&self.context.config, &service)?;
+        setup::require_port(&self.context.config, &service, port)?;
         let slice = self.context.slice_of(&service, client, port);
         let owner = self.owner_of(&service, slice);
         let claimed_by = claimants(&self.agent.claims(), &service, slice).into_iter().next();
         let hosts = self.agent.status(self.now).hosts;
-        let why = |h: &HostStatus| Some((h.name.clone(), self.standing(h, &service).why?));
+        let why = |h: &HostStatus| Some((h.name.clone(), self.eligibility(h, &service).why?));
         let not_serving = hosts.iter().filter_map(why).collect();
         Ok(Owner { client, service, slice, owner, claimed_by, not_serving })
     }
@@ -313,10 +319,10 @@ impl Snapshot<'_> {
                 owner: self.owner_of(&name, slice),
                 claimed_by: claimants(&claims, &name, slice),
             };
-            let slices = (0..self.context.definition.slices).map(slice).collect();
+            let slices = (0..self.context.config.slices).map(slice).collect();
             (name, slices)
         };
-        setup::services(&self.context.definition).into_iter().map(of_service).collect()
+        setup::services(&self.context.config).into_iter().map(of_service).collect()
     }
 
     fn owner_of(&self, service: &str, slice: u32) -> Option<String> {
@@ -329,10 +335,10 @@ fn names(ids: &[SecretId]) -> Vec<String> {
 }
 
 /// Formats the first four bytes of a configuration ID, which is short enough to compare over the phone.
-fn short(id: DefinitionId) -> String {
+fn short_id(id: ConfigId) -> String {
     id.0[..4].iter().map(|b| format!("{b:02x}")).collect()
 }
 
-fn word(state: HostState) -> String {
+fn state_name(state: HostState) -> String {
     format!("{state:?}").to_lowercase()
 }

@@ -15,14 +15,14 @@ use onemac_core::time::Time;
 use sd_notify::NotifyState;
 
 /// Minimum interval between updates of the line in `systemctl status`.
-const LINE: Duration = Duration::from_secs(1);
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying a message that could not be sent because the socket was full.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Longest `drain_timeout` that the unit's `TimeoutStopSec` covers without the agent requesting an extension.
-const USUAL: Duration = Duration::from_secs(600);
+const MAX_DRAIN_WITHOUT_EXTENSION: Duration = Duration::from_secs(600);
 /// Timeout extension requested from systemd for longer drains. The request is repeated every third of this period.
-const MORE: Duration = Duration::from_secs(60);
+const TIMEOUT_EXTENSION: Duration = Duration::from_secs(60);
 /// Time after which the agent stops requesting extensions. A reboot is forced after 30 minutes (`JobTimeoutSec` of
 /// reboot.target), and other services also need time to stop before then.
 const LEAVE_MAX: Duration = Duration::from_secs(25 * 60);
@@ -41,16 +41,16 @@ pub struct Systemd {
     ready: bool,
     stopping: bool,
     /// Time at which the agent was told to stop.
-    told_to_end: Option<Time>,
+    stop_requested_at: Option<Time>,
     /// When to next request a timeout extension, or `None` if the unit's own timeout is sufficient.
     more_due: Option<Time>,
-    told: String,
+    last_status: String,
 }
 
 impl Systemd {
     /// Opens the socket. The first notification will report that the agent is ready.
     pub fn open(now: Time) -> Self {
-        let to = env::var_os("NOTIFY_SOCKET").and_then(|name| match way(&name) {
+        let to = env::var_os("NOTIFY_SOCKET").and_then(|name| match open_notify_socket(&name) {
             Ok(to) => Some(to),
             Err(error) => {
                 tracing::warn!("cannot notify systemd at {}: {error}", name.display());
@@ -61,33 +61,34 @@ impl Systemd {
         Systemd { to, beat, beat_due: now, due: now, ready: true, ..Systemd::default() }
     }
 
-    /// Returns when [`speak`](Self::speak) should next be called, or `None` if it never needs to be.
+    /// Returns when [`notify`](Self::speak) should next be called, or `None` if it never needs to be.
     pub fn due(&self) -> Option<Time> {
         self.to.as_ref().map(|_| self.due)
     }
 
     /// Records that the agent was told to stop and may wait up to `drain_timeout` for its connections to close.
     pub fn stopping(&mut self, now: Time, drain_timeout: Duration) {
-        (self.stopping, self.told_to_end, self.due) = (true, Some(now), now);
-        self.more_due = (drain_timeout > USUAL).then_some(now);
+        (self.stopping, self.stop_requested_at, self.due) = (true, Some(now), now);
+        self.more_due = (drain_timeout > MAX_DRAIN_WITHOUT_EXTENSION).then_some(now);
     }
 
     /// Returns whether systemd is about to kill the agent because it is still draining connections long after being
     /// told to stop.
-    pub fn loses_patience(&self, now: Time) -> bool {
-        self.to.is_some() && self.told_to_end.is_some_and(|since| now.since(since) >= LEAVE_MAX)
+    pub fn is_stop_timeout_imminent(&self, now: Time) -> bool {
+        self.to.is_some() && self.stop_requested_at.is_some_and(|since| now.since(since) >= LEAVE_MAX)
     }
 
     /// Sends the notifications that are due, unless the socket is full. `line` is the status line.
-    pub fn speak(&mut self, now: Time, line: String, leaves: bool) {
+    pub fn notify(&mut self, now: Time, line: String, leaves: bool) {
         let Some((socket, systemd)) = &self.to else { return };
         let beats = self.beat.is_some() && now >= self.beat_due;
-        let changed = line != self.told;
-        let asks = leaves && !self.loses_patience(now) && self.more_due.is_some_and(|due| now >= due);
+        let changed = line != self.last_status;
+        let asks =
+            leaves && !self.is_stop_timeout_imminent(now) && self.more_due.is_some_and(|due| now >= due);
         let words = [
             self.ready.then_some(NotifyState::Ready),
             self.stopping.then_some(NotifyState::Stopping),
-            asks.then_some(NotifyState::ExtendTimeoutUsec(MORE.as_micros() as u32)),
+            asks.then_some(NotifyState::ExtendTimeoutUsec(TIMEOUT_EXTENSION.as_micros() as u32)),
             beats.then_some(NotifyState::Watchdog),
             changed.then_some(NotifyState::Status(&line)),
         ];
@@ -96,23 +97,23 @@ impl Systemd {
             && let Err(error) = socket.send_to_addr(message.as_bytes(), systemd)
         {
             tracing::debug!("cannot notify systemd: {error}");
-            self.due = now + AGAIN;
+            self.due = now + RETRY_INTERVAL;
             return;
         }
         (self.ready, self.stopping) = (false, false);
         if asks {
-            self.more_due = Some(now + MORE / 3);
+            self.more_due = Some(now + TIMEOUT_EXTENSION / 3);
         }
-        self.told = line;
+        self.last_status = line;
         if let Some(beat) = self.beat.filter(|_| beats) {
             self.beat_due = now + beat;
         }
-        let next = now + LINE;
+        let next = now + STATUS_INTERVAL;
         self.due = if self.beat.is_some() { next.min(self.beat_due) } else { next };
     }
 }
 
-fn way(name: &OsString) -> io::Result<(UnixDatagram, SocketAddr)> {
+fn open_notify_socket(name: &OsString) -> io::Result<(UnixDatagram, SocketAddr)> {
     let address = match name.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(name)?,
@@ -127,8 +128,8 @@ mod tests {
     use super::*;
 
     /// Returns the notification text that systemd receives at the given time.
-    fn heard(systemd: &mut Systemd, at: &UnixDatagram, seconds: u64, leaves: bool) -> String {
-        systemd.speak(Time::from_millis(seconds * 1000), String::new(), leaves);
+    fn received(systemd: &mut Systemd, at: &UnixDatagram, seconds: u64, leaves: bool) -> String {
+        systemd.notify(Time::from_millis(seconds * 1000), String::new(), leaves);
         let mut text = [0; 100];
         let length = at.recv(&mut text).unwrap_or(0);
         String::from_utf8_lossy(&text[..length]).into()
@@ -139,14 +140,15 @@ mod tests {
         let address = SocketAddr::from_abstract_name("onemac-test-leave").unwrap();
         let at = UnixDatagram::bind_addr(&address).unwrap();
         at.set_nonblocking(true).unwrap();
-        let mut systemd = Systemd { to: way(&"@onemac-test-leave".into()).ok(), ..Systemd::default() };
-        assert_eq!(heard(&mut systemd, &at, 1, false), "");
+        let mut systemd =
+            Systemd { to: open_notify_socket(&"@onemac-test-leave".into()).ok(), ..Systemd::default() };
+        assert_eq!(received(&mut systemd, &at, 1, false), "");
         systemd.stopping(Time::from_millis(2000), Duration::from_secs(3600));
         let more = "EXTEND_TIMEOUT_USEC=60000000\n";
-        assert_eq!(heard(&mut systemd, &at, 2, true), format!("STOPPING=1\n{more}"));
+        assert_eq!(received(&mut systemd, &at, 2, true), format!("STOPPING=1\n{more}"));
         for (seconds, leaves, said) in [(3, true, ""), (22, true, more), (50, false, ""), (1600, true, "")] {
-            assert_eq!(heard(&mut systemd, &at, seconds, leaves), said, "after {seconds} s");
-            assert_eq!(systemd.loses_patience(Time::from_millis(seconds * 1000)), seconds == 1600);
+            assert_eq!(received(&mut systemd, &at, seconds, leaves), said, "after {seconds} s");
+            assert_eq!(systemd.is_stop_timeout_imminent(Time::from_millis(seconds * 1000)), seconds == 1600);
         }
     }
 }

@@ -27,7 +27,7 @@ const SENDING_WARNING: &str = "beacon sending";
 const COPIED: &str = "secret copied";
 /// How long a send failure on the layer 2 path stays in the status. A successful send does not clear it, because large
 /// reports may fail while small ones succeed.
-const FAILURE_STANDS: Duration = Duration::from_secs(10);
+const SEND_WARNING_DURATION: Duration = Duration::from_secs(10);
 /// Minimum interval between attempts to open the layer 2 socket.
 const REOPEN: Duration = Duration::from_secs(1);
 
@@ -38,14 +38,14 @@ pub struct Transports {
     /// The chitchat instance, which disseminates report bodies.
     pub anti_entropy: AntiEntropy,
     /// The newest report body that has not been published to chitchat yet, and when it was produced.
-    unspread: Option<(Time, Vec<u8>)>,
+    unpublished: Option<(Time, Vec<u8>)>,
     /// Socket for frames on the service network.
     pub beacon: Beacon,
     /// Watches for any frame from another machine.
     pub frame_watch: FrameWatch,
     warnings: Warnings,
     beacon_due: Time,
-    pub refusals: Refusals,
+    pub refusals: RejectionCounts,
 }
 
 impl Transports {
@@ -56,8 +56,8 @@ impl Transports {
         frame_watch: FrameWatch,
         warnings: Warnings,
     ) -> Self {
-        let (unspread, beacon_due, refusals) = Default::default();
-        Transports { socket, anti_entropy, unspread, beacon, frame_watch, warnings, beacon_due, refusals }
+        let (unpublished, beacon_due, refusals) = Default::default();
+        Transports { socket, anti_entropy, unpublished, beacon, frame_watch, warnings, beacon_due, refusals }
     }
 
     pub fn send(&self, host: &str, message: &PeerMessage) {
@@ -66,29 +66,29 @@ impl Transports {
 
     /// Returns the earlier of the agent's next deadline and the time at which queued frames should be read.
     pub fn due(&self, now: Time, agent: &Agent) -> Time {
-        self.beacon.due(now, agent.pause()).into_iter().fold(agent.next_deadline(), Time::min)
+        self.beacon.next_read(now, agent.batch_delay()).into_iter().fold(agent.next_deadline(), Time::min)
     }
 
     /// Passes frames from the service network to the agent, and returns whether any were new. Forged and duplicate
     /// frames do not trigger a step. The usual pause between reads is skipped if the batch contained exactly one
     /// message for each of the `others` hosts and nothing else.
     pub fn receive_frames(&mut self, now: Time, agent: &mut Agent, others: usize) -> bool {
-        let frames = self.beacon.read(now, agent.pause());
+        let frames = self.beacon.read(now, agent.batch_delay());
         let messages = agent.frames.read(now, &frames);
         if messages.is_empty() {
             return false;
         }
         if messages.len() == others && frames.len() == others {
-            self.beacon.end_pause();
+            self.beacon.cancel_delay();
         }
-        self.heard_frame(now, agent);
+        self.on_frame(now, agent);
         agent.receive(now, messages.into_iter().map(|message| (Via::Frame, message)));
         true
     }
 
     /// Notifies the agent that frames are arriving, at most once per heartbeat.
-    pub fn heard_frame(&mut self, now: Time, agent: &mut Agent) {
-        if self.frame_watch.is_news(now) {
+    pub fn on_frame(&mut self, now: Time, agent: &mut Agent) {
+        if self.frame_watch.record_frame(now) {
             agent.handle(now, Input::Frame);
         }
     }
@@ -96,20 +96,20 @@ impl Transports {
     /// Sends a report as datagrams and frames. Returns whether at least one was sent.
     pub fn send_report(&mut self, now: Time, outgoing: Outgoing, frames: &Frames, device: &str) -> bool {
         let Outgoing { messages, broadcast, unicast_to, anti_entropy } = outgoing;
-        let mut left = broadcast && self.send_on_service_wire(&messages, frames, device);
+        let mut left = broadcast && self.send_frames(&messages, frames, device);
         for host in &unicast_to {
             for message in &messages {
                 left |= self.socket.send_to_hosts(Some(host), Kind::Report, message);
             }
         }
-        self.unspread = anti_entropy.map(|body| (now, body)).or(self.unspread.take());
+        self.unpublished = anti_entropy.map(|body| (now, body)).or(self.unpublished.take());
         left
     }
 
     /// Publishes the newest report body to chitchat once it has been stable for a while. While hosts are joining, each
     /// host's body changes with every heartbeat.
-    pub async fn spread(&mut self, now: Time) {
-        if let Some((_, body)) = self.unspread.take_if(|(since, _)| now.since(*since) >= LASTING) {
+    pub async fn publish_if_stable(&mut self, now: Time) {
+        if let Some((_, body)) = self.unpublished.take_if(|(since, _)| now.since(*since) >= PUBLISH_DELAY) {
             self.anti_entropy.publish(&body).await;
         }
     }
@@ -122,7 +122,7 @@ impl Transports {
     }
 
     /// Sends frames on the service network. Returns whether all of them were sent.
-    fn send_on_service_wire(&self, messages: &[Vec<u8>], frames: &Frames, device: &str) -> bool {
+    fn send_frames(&self, messages: &[Vec<u8>], frames: &Frames, device: &str) -> bool {
         let sent = messages.iter().try_for_each(|message| self.beacon.send(&frames.sign(message)));
         let Err(error) = sent else { return true };
         // Do not warn if the interface's queue is briefly full, or if the interface is down or missing, which the
@@ -132,15 +132,15 @@ impl Transports {
             let what = format!("cannot send layer 2 heartbeats on {device}: {error}");
             let advice = "check `ip link` (the MTU must be at least 1280); until then this host's heartbeats travel only \
                  by gossip";
-            self.warnings.raise_for(SENDING_WARNING, FAILURE_STANDS, what, advice);
+            self.warnings.raise_for(SENDING_WARNING, SEND_WARNING_DURATION, what, advice);
         }
         false
     }
 
     /// Reopens the layer 2 socket if the service interface has changed.
-    pub fn follow_device(&mut self, now: Time, path: &PathState) {
+    pub fn update_interface(&mut self, now: Time, path: &PathState) {
         let PathState { up, index, name, .. } = path;
-        if !up || self.beacon.is_on(*index) || now < self.beacon_due {
+        if !up || self.beacon.is_bound_to(*index) || now < self.beacon_due {
             return;
         }
         self.beacon_due = now + REOPEN;
@@ -151,11 +151,11 @@ impl Transports {
     }
 
     /// Updates the counts of rejected datagrams. Should be called about once per second.
-    pub fn count_refused(&mut self, now: Time, frames: &mut Frames) {
-        if frames.is_copied() {
+    pub fn update_rejection_counts(&mut self, now: Time, frames: &mut Frames) {
+        if frames.take_secret_reuse_detected() {
             let what = "another cluster on this segment uses the same secret; this host ignores its messages";
             let advice = "give that cluster its own secret with `onemac keygen`";
-            self.warnings.raise_for(COPIED, REFUSAL_STANDS, what, advice);
+            self.warnings.raise_for(COPIED, REJECTION_WARNING_DURATION, what, advice);
         }
         let c = &self.socket.counts;
         let all = [&c.forged, &c.replayed, &c.unknown, &c.unreadable].map(|n| n.load(Ordering::Relaxed));
@@ -164,31 +164,31 @@ impl Transports {
 }
 
 /// How long a report body must remain unchanged before it is published to chitchat.
-const LASTING: Duration = Duration::from_secs(10);
+const PUBLISH_DELAY: Duration = Duration::from_secs(10);
 
 /// Quiet period after which rejected datagrams are no longer reported.
-const REFUSAL_STANDS: Duration = Duration::from_secs(60);
+const REJECTION_WARNING_DURATION: Duration = Duration::from_secs(60);
 
 /// Counts of rejected datagrams by kind: the running totals, and the totals as of the last quiet minute.
 #[derive(Debug, Default)]
-pub struct Refusals {
+pub struct RejectionCounts {
     all: [u64; 4],
     before: [u64; 4],
     last: Time,
 }
 
-impl Refusals {
+impl RejectionCounts {
     fn count(&mut self, now: Time, all: [u64; 4]) {
         if self.all != all {
             (self.all, self.last) = (all, now);
-        } else if now.since(self.last) >= REFUSAL_STANDS {
+        } else if now.since(self.last) >= REJECTION_WARNING_DURATION {
             self.before = all;
         }
     }
 
     /// Returns how many recent datagrams failed authentication, were replayed, came from unknown addresses, or could
     /// not be decoded.
-    pub fn of_late(&self) -> [u64; 4] {
+    pub fn recent(&self) -> [u64; 4] {
         std::array::from_fn(|kind| self.all[kind] - self.before[kind])
     }
 }
@@ -199,10 +199,10 @@ mod tests {
 
     #[test]
     fn rejected_datagrams_are_reported_for_one_minute() {
-        let mut refusals = Refusals::default();
+        let mut refusals = RejectionCounts::default();
         let mut at = |s: u64, unknown| {
             refusals.count(Time::from_millis(s * 1000), [0, 0, unknown, 0]);
-            refusals.of_late()[2]
+            refusals.recent()[2]
         };
         assert_eq!([at(1, 0), at(2, 4), at(61, 4), at(62, 4)], [0, 4, 4, 0]);
         assert_eq!([at(90, 5), at(149, 6), at(208, 6), at(209, 6)], [1, 2, 2, 0]);

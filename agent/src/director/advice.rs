@@ -1,21 +1,21 @@
 //! Notes about non-obvious effects of the configuration of a service with real servers.
 
-use onemac_config::{Definition, Service};
-use onemac_core::sight::IpVersion;
-use onemac_decisions::health::is_about_host;
+use onemac_config::{ClusterConfig, Service};
+use onemac_core::delivery::IpVersion;
+use onemac_decisions::health::check_applies_to_host;
 
 use super::pool;
 
 /// Returns notes about a configuration, shown to the operator when it is checked.
-pub fn notes(definition: &Definition) -> Vec<String> {
-    definition.services.iter().flat_map(|service| of_service(definition, service)).collect()
+pub fn notes(config: &ClusterConfig) -> Vec<String> {
+    config.services.iter().flat_map(|service| service_notes(config, service)).collect()
 }
 
-fn of_service(definition: &Definition, service: &Service) -> Vec<String> {
+fn service_notes(config: &ClusterConfig, service: &Service) -> Vec<String> {
     let Some(backends) = &service.backends else { return Vec::new() };
     let name = &service.name;
     let mut notes = Vec::new();
-    let vips = if service.vips.is_empty() { &definition.vips } else { &service.vips };
+    let vips = if service.vips.is_empty() { &config.vips } else { &service.vips };
     for version in IpVersion::BOTH {
         let of_version = |vip: &&std::net::IpAddr| vip.is_ipv4() == (version == IpVersion::V4);
         let is_served =
@@ -28,7 +28,7 @@ fn of_service(definition: &Definition, service: &Service) -> Vec<String> {
             ));
         }
     }
-    if service.check.is_some() && backends.check.is_some() && !is_about_host(service) {
+    if service.check.is_some() && backends.check.is_some() && !check_applies_to_host(service) {
         notes.push(format!(
             "service {name}: `check` is ignored because `backends.check` is set; only a `check` of type `exec` can be \
              combined with it, to test the director itself"
@@ -40,14 +40,12 @@ fn of_service(definition: &Definition, service: &Service) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::director::example::definition;
+    use crate::director::example::config;
 
     #[test]
     fn notes_vips_without_real_servers() {
         let web = |more: &str, servers: &str| {
-            notes(&definition(&format!(
-                "ports: [80], {more} backends: {{ method: nat, servers: [{servers}] }}"
-            )))
+            notes(&config(&format!("ports: [80], {more} backends: {{ method: nat, servers: [{servers}] }}")))
         };
         let v4 = "{ address: 10.0.0.1 }";
         assert!(web("", v4)[0].contains("clients of 2001:db8::25 will get no reply"));
@@ -58,7 +56,7 @@ mod tests {
     #[test]
     fn notes_ignored_health_check() {
         let backends = "backends: { method: nat, servers: [{ address: local }], check: { type: tcp } }";
-        let with = |check: &str| notes(&definition(&format!("ports: [80], {check} {backends}")));
+        let with = |check: &str| notes(&config(&format!("ports: [80], {check} {backends}")));
         assert_eq!(with(""), Vec::<String>::new());
         assert_eq!(with("check: { type: tcp },").len(), 1);
         assert_eq!(with("check: { type: exec, command: [/bin/true] },"), Vec::<String>::new());

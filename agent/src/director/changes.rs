@@ -53,7 +53,7 @@ pub enum Change {
 impl Entry {
     /// Creates an entry that matches the configuration. A server that is not configured is removed, but a later
     /// configuration that adds it takes precedence.
-    fn fulfilled(version: u64, by: &str, defined: Option<u16>) -> Self {
+    fn matching_config(version: u64, by: &str, defined: Option<u16>) -> Self {
         let to = Change::Weight(defined.unwrap_or(0));
         Entry { version, by: by.into(), to, over: defined.or(Some(0)) }
     }
@@ -84,7 +84,7 @@ impl Entry {
 }
 
 /// Returns the configured weight of a server, looked up by the name that changes use for it.
-fn defined(service: &Service, server: &str) -> Option<u16> {
+fn configured_weight(service: &Service, server: &str) -> Option<u16> {
     let (address, port) = parse(server)?;
     let mut servers = service.backends.as_ref()?.servers.iter();
     servers.find(|s| (s.address, s.port) == (address, port)).map(|s| s.weight)
@@ -116,22 +116,22 @@ impl Changes {
     pub fn deviations(&self, service: &Service) -> Vec<String> {
         let of_service = self.0.iter().filter(|((name, _), _)| *name == service.name);
         of_service
-            .filter_map(|((_, server), entry)| entry.deviation(server, defined(service, server)))
+            .filter_map(|((_, server), entry)| entry.deviation(server, configured_weight(service, server)))
             .collect()
     }
 
     /// Permanently cancels the changes that conflict with a new configuration. A server that was added at runtime and
     /// is now also configured follows the configuration from here on. Returns whether any change was cancelled.
-    pub fn end_contradicted(&mut self, me: &str, services: &[Service]) -> bool {
+    pub fn cancel_conflicting(&mut self, me: &str, services: &[Service]) -> bool {
         let version = self.next_version();
         let mut ended = false;
         for ((name, server), entry) in &mut self.0 {
             let service = services.iter().find(|service| service.name == *name);
-            let now = service.and_then(|service| defined(service, server));
-            let is_null = |entry: &Entry| *entry == Entry::fulfilled(entry.version, &entry.by, now);
+            let now = service.and_then(|service| configured_weight(service, server));
+            let is_null = |entry: &Entry| *entry == Entry::matching_config(entry.version, &entry.by, now);
             // A server added at runtime causes no conflict as long as it has never appeared in a configuration.
             if entry.over != now && !is_null(entry) {
-                *entry = Entry::fulfilled(version, me, now);
+                *entry = Entry::matching_config(version, me, now);
                 ended = true;
             }
         }
@@ -142,9 +142,9 @@ impl Changes {
     pub(super) fn reset(&mut self, me: &str, service: &Service) -> String {
         let (version, ended) = (self.next_version(), self.deviations(service));
         for ((_, server), entry) in self.0.iter_mut().filter(|((name, _), _)| *name == service.name) {
-            let weight = defined(service, server);
+            let weight = configured_weight(service, server);
             if entry.deviation(server, weight).is_some() {
-                *entry = Entry::fulfilled(version, me, weight);
+                *entry = Entry::matching_config(version, me, weight);
             }
         }
         match ended.is_empty() {
@@ -168,7 +168,7 @@ impl Changes {
 
     /// Records a change to a server, which applies to all hosts.
     pub(super) fn set(&mut self, me: &str, service: &Service, server: String, to: Change) -> Result<()> {
-        let over = defined(service, &server);
+        let over = configured_weight(service, &server);
         let key = (service.name.clone(), server);
         if !self.0.contains_key(&key) {
             self.make_room();
@@ -188,7 +188,7 @@ impl Changes {
     /// runtime.
     pub fn servers(&self, service: &Service) -> Vec<Server> {
         let Some(backends) = &service.backends else { return Vec::new() };
-        let mut servers = pool::defined(backends);
+        let mut servers = pool::configured(backends);
         let of_service = self.0.iter().filter(|((name, _), _)| *name == service.name);
         for ((_, server), entry) in of_service {
             let Some((address, port)) = parse(server) else { continue };
@@ -251,14 +251,14 @@ pub(super) mod tests {
 
     impl Changes {
         /// Applies a command, assuming that no server is unhealthy.
-        pub fn typed(
+        pub fn run_command(
             &mut self,
             me: &str,
             of: &Service,
             server: &str,
             what: BackendCommand,
         ) -> Result<String> {
-            self.carry_out(me, of, &Servers::default(), server, what)
+            self.apply_command(me, of, &Servers::default(), server, what)
         }
     }
 
@@ -274,22 +274,26 @@ pub(super) mod tests {
 
     pub fn weights(changes: &Changes, service: &Service) -> Vec<(String, u16)> {
         let servers = changes.servers(service);
-        servers.iter().filter(|s| !s.removed).map(|s| (pool::print(s.address, s.port), s.weight)).collect()
+        servers
+            .iter()
+            .filter(|s| !s.removed)
+            .map(|s| (pool::format_server(s.address, s.port), s.weight))
+            .collect()
     }
 
     #[test]
     fn changes_converge_in_any_order() {
         let web = service(5);
         let (mut a, mut b) = (Changes::default(), Changes::default());
-        a.typed("a", &web, "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
-        b.typed("b", &web, "10.0.0.1:8080", BackendCommand::Drain).unwrap();
-        b.typed("b", &web, "10.0.0.3", BackendCommand::Add(2)).unwrap();
+        a.run_command("a", &web, "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
+        b.run_command("b", &web, "10.0.0.1:8080", BackendCommand::Drain).unwrap();
+        b.run_command("b", &web, "10.0.0.3", BackendCommand::Add(2)).unwrap();
         assert!(a.merge(b.clone()) | b.merge(a.clone()));
         assert!(!a.merge(b.clone()) && !b.merge(a.clone()));
         assert_eq!(a, b);
         let wanted = [("10.0.0.1:8080", 0), ("10.0.0.2", 1), ("10.0.0.3", 2)];
         assert_eq!(weights(&a, &web), wanted.map(|(name, weight)| (name.to_owned(), weight)));
-        b.typed("b", &web, "10.0.0.3", BackendCommand::Remove).unwrap();
+        b.run_command("b", &web, "10.0.0.3", BackendCommand::Remove).unwrap();
         assert!(a.merge(b) && weights(&a, &web).len() == 2);
         assert_eq!(a.servers(&web).len(), 3, "its connections stay");
     }
@@ -300,16 +304,17 @@ pub(super) mod tests {
         let without = with_servers("{ address: 10.0.0.1 }");
         let with = with_servers("{ address: 10.0.0.1 }, { address: 10.0.0.3, weight: 2 }");
         let mut changes = Changes::default();
-        let add =
-            |changes: &mut Changes| changes.typed("a", &without, "10.0.0.3", BackendCommand::Add(5)).unwrap();
+        let add = |changes: &mut Changes| {
+            changes.run_command("a", &without, "10.0.0.3", BackendCommand::Add(5)).unwrap()
+        };
         add(&mut changes);
         // A configuration that does not mention the server leaves it in place.
-        assert!(!changes.end_contradicted("a", std::slice::from_ref(&without)));
+        assert!(!changes.cancel_conflicting("a", std::slice::from_ref(&without)));
         assert_eq!(changes.deviations(&without).len(), 1);
         assert_eq!(weights(&changes, &without)[1], ("10.0.0.3".to_owned(), 5));
-        assert!(changes.end_contradicted("a", std::slice::from_ref(&with)));
+        assert!(changes.cancel_conflicting("a", std::slice::from_ref(&with)));
         assert_eq!(weights(&changes, &with)[1], ("10.0.0.3".to_owned(), 2));
-        assert!(changes.end_contradicted("a", std::slice::from_ref(&without)));
+        assert!(changes.cancel_conflicting("a", std::slice::from_ref(&without)));
         assert_eq!(weights(&changes, &without).len(), 1);
         assert_eq!(changes.deviations(&without), Vec::<String>::new());
         // A host that receives the change after it was cancelled still ends up with the cancellation.
@@ -323,20 +328,20 @@ pub(super) mod tests {
     #[test]
     fn restoring_old_weight_does_not_revive_drain() {
         let mut changes = Changes::default();
-        changes.typed("a", &service(5), "10.0.0.1:8080", BackendCommand::Drain).unwrap();
-        assert!(!changes.end_contradicted("a", &[service(5)]), "nothing has changed");
-        assert!(changes.end_contradicted("a", &[service(6)]));
-        assert!(changes.end_contradicted("a", &[service(5)]));
+        changes.run_command("a", &service(5), "10.0.0.1:8080", BackendCommand::Drain).unwrap();
+        assert!(!changes.cancel_conflicting("a", &[service(5)]), "nothing has changed");
+        assert!(changes.cancel_conflicting("a", &[service(6)]));
+        assert!(changes.cancel_conflicting("a", &[service(5)]));
         assert_eq!(weights(&changes, &service(5))[0].1, 5);
-        assert!(!changes.end_contradicted("a", &[service(5)]), "once is enough");
+        assert!(!changes.cancel_conflicting("a", &[service(5)]), "once is enough");
     }
 
     #[test]
     fn reset_undoes_all_changes() {
         let (web, mut changes) = (service(5), Changes::default());
-        changes.typed("a", &web, "10.0.0.3", BackendCommand::Add(2)).unwrap();
-        changes.typed("a", &web, "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
-        changes.typed("a", &web, "10.0.0.2", BackendCommand::Remove).unwrap();
+        changes.run_command("a", &web, "10.0.0.3", BackendCommand::Add(2)).unwrap();
+        changes.run_command("a", &web, "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
+        changes.run_command("a", &web, "10.0.0.2", BackendCommand::Remove).unwrap();
         assert_eq!(
             changes.deviations(&web),
             [
@@ -345,7 +350,7 @@ pub(super) mod tests {
                 "10.0.0.3 was added at runtime with weight 2 (changed on a)",
             ]
         );
-        changes.typed("b", &web, "", BackendCommand::Reset).unwrap();
+        changes.run_command("b", &web, "", BackendCommand::Reset).unwrap();
         assert_eq!(changes.deviations(&web), Vec::<String>::new());
         assert_eq!(weights(&changes, &web), weights(&Changes::default(), &web));
     }
@@ -353,7 +358,7 @@ pub(super) mod tests {
     #[test]
     fn new_configured_weight_overrides_runtime_change() {
         let mut changes = Changes::default();
-        changes.typed("a", &service(5), "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
+        changes.run_command("a", &service(5), "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
         assert_eq!(weights(&changes, &service(5))[0].1, 7);
         assert_eq!(weights(&changes, &service(6))[0].1, 6);
     }

@@ -1,7 +1,7 @@
 //! Validates and applies operator commands for real servers.
 
 use onemac_config::{Backends, Method, Quorum, ServerAddress, Service};
-use onemac_core::sight::IpVersion;
+use onemac_core::delivery::IpVersion;
 
 use super::changes::{Change, Changes, parse};
 use super::pool::{self, Server};
@@ -12,7 +12,7 @@ use crate::util::error::{Failure, Result};
 impl Changes {
     /// Applies an operator command on this host. Returns a message describing what was done, or the reason for
     /// rejecting the command. `told` holds the servers' health as seen by this host.
-    pub fn carry_out(
+    pub fn apply_command(
         &mut self,
         me: &str,
         service: &Service,
@@ -32,7 +32,7 @@ impl Changes {
         })?;
         let mut servers = self.servers(service);
         let usual = service.ports.first().map(|range| range.first);
-        servers.iter_mut().for_each(|server| server.healthy = !told.is_ill(server, usual));
+        servers.iter_mut().for_each(|server| server.healthy = !told.is_unhealthy(server, usual));
         let named = |s: &&Server, port| !s.removed && (s.address, s.port) == (address, port);
         // `onemac backend list` shows the service's port for a server that has no port of its own, so accept both
         // forms.
@@ -42,10 +42,13 @@ impl Changes {
             .or_else(|| servers.iter().find(|s| port.is_some() && port == usual && named(s, None)))
             .or_else(|| servers.iter().find(|s| port.is_none() && named(s, usual)));
         let port = known.map_or(port, |server| server.port);
-        let server = pool::print(address, port);
+        let server = pool::format_server(address, port);
         let missing = || {
-            let names: Vec<String> =
-                servers.iter().filter(|s| !s.removed).map(|s| pool::print(s.address, s.port)).collect();
+            let names: Vec<String> = servers
+                .iter()
+                .filter(|s| !s.removed)
+                .map(|s| pool::format_server(s.address, s.port))
+                .collect();
             usage!("service {name} has no real server {server}; its servers are {}", names.join(", "))
         };
         let (to, said) = match command {
@@ -55,12 +58,12 @@ impl Changes {
                 ));
             }
             BackendCommand::Add(weight) => {
-                may_be_added(backends, address, port).map_err(Failure::usage)?;
+                ensure_addable(backends, address, port).map_err(Failure::usage)?;
                 (Change::Weight(weight), format!("added {server} to {name} with weight {weight}"))
             }
             BackendCommand::Weight(0) | BackendCommand::Drain => {
                 let known = known.ok_or_else(missing)?;
-                may_go(name, backends, &servers, known)?;
+                ensure_removable(name, backends, &servers, known)?;
                 (
                     Change::Weight(0),
                     format!(
@@ -76,7 +79,7 @@ impl Changes {
             BackendCommand::Reset => return Ok(String::new()),
             BackendCommand::Remove => {
                 let known = known.ok_or_else(missing)?;
-                may_go(name, backends, &servers, known)?;
+                ensure_removable(name, backends, &servers, known)?;
                 (
                     Change::Removed,
                     format!(
@@ -91,7 +94,7 @@ impl Changes {
 }
 
 /// Rejects draining or removing a server unless another server, other than the sorry server, can take its clients.
-fn may_go(service: &str, backends: &Backends, servers: &[Server], gone: &Server) -> Result<()> {
+fn ensure_removable(service: &str, backends: &Backends, servers: &[Server], gone: &Server) -> Result<()> {
     let others = || servers.iter().filter(|s| *s != gone && !s.removed && s.weight > 0);
     let server = gone.text();
     // An IPv4 client cannot be forwarded to an IPv6-only server, except through a tunnel.
@@ -136,7 +139,7 @@ fn may_go(service: &str, backends: &Backends, servers: &[Server], gone: &Server)
     Ok(())
 }
 
-fn may_be_added(
+fn ensure_addable(
     backends: &Backends,
     address: ServerAddress,
     port: Option<u16>,
@@ -163,15 +166,15 @@ fn may_be_added(
 mod tests {
     use super::super::changes::tests::{service, weights};
     use super::*;
-    use crate::control::messages::{Backend, UNTRIED};
+    use crate::control::messages::{Backend, NOT_YET_CHECKED};
 
     #[test]
     fn accepts_server_name_as_listed() {
         let (web, mut changes) = (service(5), Changes::default());
-        changes.typed("a", &web, "10.0.0.2:80", BackendCommand::Weight(7)).unwrap();
+        changes.run_command("a", &web, "10.0.0.2:80", BackendCommand::Weight(7)).unwrap();
         assert_eq!(weights(&changes, &web)[1], ("10.0.0.2".to_owned(), 7));
         assert!(
-            changes.typed("a", &web, "10.0.0.1:80", BackendCommand::Weight(7)).is_err(),
+            changes.run_command("a", &web, "10.0.0.1:80", BackendCommand::Weight(7)).is_err(),
             "it has the port 8080"
         );
     }
@@ -181,14 +184,16 @@ mod tests {
         let mut web = service(5);
         let mut changes = Changes::default();
         let backends = web.backends.as_mut().unwrap();
-        (backends.quorum, backends.sorry) =
-            (Quorum::Servers(2), Some(onemac_config::Sorry { address: ServerAddress::Local, port: None }));
+        (backends.quorum, backends.sorry) = (
+            Quorum::Servers(2),
+            Some(onemac_config::SorryServer { address: ServerAddress::Local, port: None }),
+        );
         for command in [BackendCommand::Drain, BackendCommand::Weight(0), BackendCommand::Remove] {
-            let why = changes.typed("a", &web, "10.0.0.2", command).unwrap_err().to_string();
+            let why = changes.run_command("a", &web, "10.0.0.2", command).unwrap_err().to_string();
             assert!(why.contains("quorum: 2") && why.contains("1 would remain"), "{why}");
         }
-        changes.typed("a", &web, "10.0.0.3", BackendCommand::Add(1)).unwrap();
-        changes.typed("a", &web, "10.0.0.2", BackendCommand::Drain).unwrap();
+        changes.run_command("a", &web, "10.0.0.3", BackendCommand::Add(1)).unwrap();
+        changes.run_command("a", &web, "10.0.0.2", BackendCommand::Drain).unwrap();
     }
 
     /// An unhealthy server cannot take over clients, but one that has not been checked yet can.
@@ -205,18 +210,20 @@ mod tests {
                 ..Backend::default()
             };
             let told = Servers { listed: vec![ill], ..Servers::default() };
-            changes.clone().carry_out("a", &web, &told, server, BackendCommand::Drain)
+            changes.clone().apply_command("a", &web, &told, server, BackendCommand::Drain)
         };
         let why = drain("10.0.0.1:8080", Some("no answer")).unwrap_err().to_string();
         assert!(why.contains("10.0.0.1:8080") && why.contains("failing on 10.0.0.2"), "{why}");
-        assert!(drain("10.0.0.1:8080", Some(UNTRIED)).is_ok() && drain("10.0.0.1:8080", None).is_ok());
+        assert!(
+            drain("10.0.0.1:8080", Some(NOT_YET_CHECKED)).is_ok() && drain("10.0.0.1:8080", None).is_ok()
+        );
         assert!(drain("10.0.0.2", Some("no answer")).is_ok(), "it has no clients");
     }
 
     #[test]
     fn rejects_invalid_or_unsafe_commands() {
         let (web, mut changes) = (service(5), Changes::default());
-        changes.typed("a", &web, "10.0.0.2", BackendCommand::Drain).unwrap();
+        changes.run_command("a", &web, "10.0.0.2", BackendCommand::Drain).unwrap();
         // Exit code 1 means that the current state forbids the command, and 2 means that it is invalid.
         for (server, command, code) in [
             ("10.0.0.2:80", BackendCommand::Add(1), 2),
@@ -229,7 +236,7 @@ mod tests {
             ("example.org", BackendCommand::Weight(1), 2),
         ] {
             let before = changes.clone();
-            let refused = changes.typed("a", &web, server, command).map_err(|failure| failure.code());
+            let refused = changes.run_command("a", &web, server, command).map_err(|failure| failure.code());
             assert_eq!(refused.err(), Some(code), "{server} {command:?}");
             assert_eq!(changes, before);
         }

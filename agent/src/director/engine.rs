@@ -2,19 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use onemac_config::{Backends, Definition, Engine};
+use onemac_config::{Backends, ClusterConfig, Engine};
 
 /// Returns the engine and method of each service that has real servers, such as "ipvs (direct, for `scheduler: wlc`)".
-pub fn told(definition: &Definition) -> BTreeMap<String, String> {
-    let services = definition.services.iter();
-    services.filter_map(|service| Some((service.name.clone(), of(service.backends.as_ref()?)))).collect()
+pub fn describe_all(config: &ClusterConfig) -> BTreeMap<String, String> {
+    let services = config.services.iter();
+    services
+        .filter_map(|service| Some((service.name.clone(), describe(service.backends.as_ref()?))))
+        .collect()
 }
 
 /// Describes the engine and method and, if the engine was selected automatically, the setting that determined it.
-pub fn of(backends: &Backends) -> String {
-    let why = match (backends.engine, backends.only_by_ipvs()) {
+pub fn describe(backends: &Backends) -> String {
+    let why = match (backends.engine, backends.ipvs_only_setting()) {
         (Engine::Auto, Some(setting)) => format!(", required by `{setting}`"),
         _ => String::new(),
     };
-    format!("{} ({}{why})", backends.forwarded_by(), backends.method)
+    format!("{} ({}{why})", backends.effective_engine(), backends.method)
 }

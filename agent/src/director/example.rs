@@ -2,10 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 
-use onemac_config::{Definition, Service};
+use onemac_config::{ClusterConfig, Service};
 
 /// Returns a configuration with a single service `web` that has the given keys.
-pub fn definition(keys: &str) -> Definition {
+pub fn config(keys: &str) -> ClusterConfig {
     let host = |name, last| format!("{{ name: {name}, gossip: \"192.0.2.{last}:7946\", interface: eth0 }}");
     let (a, b) = (host("a", 11), host("b", 12));
     let text = format!(
@@ -16,8 +16,8 @@ pub fn definition(keys: &str) -> Definition {
 }
 
 /// Returns a configuration with a service `web` on port 80 that has the given keys under `backends`.
-pub fn forwarding(backends: &str) -> Definition {
-    definition(&format!("ports: [80], backends: {{ {backends} }}"))
+pub fn forwarding(backends: &str) -> ClusterConfig {
+    config(&format!("ports: [80], backends: {{ {backends} }}"))
 }
 
 /// Returns the `web` service with the given keys under `backends`.

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use onemac_config::{
-    Backends, Definition, Engine, Flag, Host, Method, Netmask, Scheduler, ServerAddress, Service,
+    Backends, ClusterConfig, Engine, Flag, Host, Method, Netmask, Scheduler, ServerAddress, Service,
 };
-use onemac_core::sight::IpVersion;
+use onemac_core::delivery::IpVersion;
 use onemac_rules::{
-    Affinity, FORWARD_SLOTS, Forward, Forwarding, MacAddr, Persistence, RealServer, ServerPlace,
+    Affinity, FORWARD_SLOTS, Forward, Forwarding, MacAddr, Persistence, RealServer, ServerLocation,
 };
 
 use super::maglev;
@@ -26,50 +26,50 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    pub fn new(definition: &Definition, this: &Host) -> Self {
-        let all = definition.hosts.iter().map(|host| host.gossip.ip()).collect();
+    pub fn new(config: &ClusterConfig, this: &Host) -> Self {
+        let all = config.hosts.iter().map(|host| host.gossip.ip()).collect();
         Hosts { own: Some(this.gossip.ip()), all }
     }
 
     /// Returns whether the address belongs to this host.
-    pub fn is_here(&self, address: IpAddr) -> bool {
+    pub fn is_local(&self, address: IpAddr) -> bool {
         self.own == Some(address)
     }
 
     /// Returns whether the address belongs to another cluster host.
-    pub fn is_other(&self, address: IpAddr) -> bool {
-        self.all.contains(&address) && !self.is_here(address)
+    pub fn is_peer(&self, address: IpAddr) -> bool {
+        self.all.contains(&address) && !self.is_local(address)
     }
 }
 
 /// Returns whether cluster hosts act as each other's real servers, listed by their own addresses with method `direct`.
-pub fn among_servers(definition: &Definition) -> bool {
-    let is_host = |address| matches!(address, ServerAddress::Ip(ip) if definition.is_host(ip));
-    let backends = definition.services.iter().filter_map(|service| service.backends.as_ref());
-    let mut direct = backends.filter(|b| b.method == Method::Direct && b.forwarded_by() == Engine::Nft);
+pub fn hosts_are_real_servers(config: &ClusterConfig) -> bool {
+    let is_host = |address| matches!(address, ServerAddress::Ip(ip) if config.is_host(ip));
+    let backends = config.services.iter().filter_map(|service| service.backends.as_ref());
+    let mut direct = backends.filter(|b| b.method == Method::Direct && b.effective_engine() == Engine::Nft);
     direct.any(|backends| pool::addresses(backends).any(is_host))
 }
 
 /// Returns how many TCP connections to track per IP version on a machine with this much memory. At about 100 bytes
 /// each, they use less than 1 % of it.
-pub fn connections(memory_kib: u64) -> u32 {
+pub fn max_connections(memory_kib: u64) -> u32 {
     let one_in_16_kib = u32::try_from(memory_kib / 16).unwrap_or(u32::MAX).min(1 << 22);
     one_in_16_kib.next_power_of_two().max(1 << 18)
 }
 
 /// Returns the initial forwarding rules for a configuration, when only some of the servers' MAC addresses are known.
-pub fn initial(definition: &Definition, hosts: &Hosts, neighbours: &Neighbours) -> Vec<Forward> {
+pub fn initial(config: &ClusterConfig, hosts: &Hosts, neighbours: &Neighbours) -> Vec<Forward> {
     let of = |service: &Service| {
         let backends = service.backends.as_ref()?;
-        let targets = pool::targets(backends, &pool::defined(backends));
+        let targets = pool::targets(backends, &pool::configured(backends));
         forward(service, &targets, hosts, neighbours)
     };
-    definition.services.iter().filter_map(of).collect()
+    config.services.iter().filter_map(of).collect()
 }
 
 /// Returns the slots that a service will have once all of these healthy servers are reachable. The MAC addresses are
 /// placeholders, so the result must not be installed as rules.
-pub fn coming(service: &Service, servers: &[Server]) -> Option<Forward> {
+pub fn projected(service: &Service, servers: &[Server]) -> Option<Forward> {
     let reached =
         servers.iter().filter_map(|server| Some((pool::ip(server.address)?, MacAddr([0; 6])))).collect();
     forward(service, &pool::targets(service.backends.as_ref()?, servers), &Hosts::default(), &reached)
@@ -83,8 +83,8 @@ pub fn forward(
     neighbours: &Neighbours,
 ) -> Option<Forward> {
     let backends = service.backends.as_ref()?;
-    if backends.forwarded_by() != Engine::Nft {
-        return by_ipvs(service, backends, targets);
+    if backends.effective_engine() != Engine::Nft {
+        return ipvs_forward(service, backends, targets);
     }
     let method = match backends.method {
         Method::Direct => Forwarding::Direct,
@@ -92,25 +92,27 @@ pub fn forward(
         Method::Tunnel => return None,
     };
     let place = |target: &Target| match (target.address, method) {
-        (ServerAddress::Local, Forwarding::Nat) => target.port.map_or(ServerPlace::Here, ServerPlace::HereAt),
-        (ServerAddress::Local, Forwarding::Direct | Forwarding::Ipvs { .. }) => ServerPlace::Here,
-        (ServerAddress::Ip(address), Forwarding::Direct) if hosts.is_here(address) => ServerPlace::Here,
+        (ServerAddress::Local, Forwarding::Nat) => {
+            target.port.map_or(ServerLocation::Local, ServerLocation::LocalPort)
+        }
+        (ServerAddress::Local, Forwarding::Direct | Forwarding::Ipvs { .. }) => ServerLocation::Local,
+        (ServerAddress::Ip(address), Forwarding::Direct) if hosts.is_local(address) => ServerLocation::Local,
         (ServerAddress::Ip(address), Forwarding::Direct) => match neighbours.get(&address) {
-            Some(mac) if target.gone => ServerPlace::Gone(*mac),
-            Some(mac) if hosts.is_other(address) => ServerPlace::Director(*mac),
-            Some(mac) => ServerPlace::Mac(*mac),
-            None => ServerPlace::Unknown,
+            Some(mac) if target.down => ServerLocation::Down(*mac),
+            Some(mac) if hosts.is_peer(address) => ServerLocation::Director(*mac),
+            Some(mac) => ServerLocation::Mac(*mac),
+            None => ServerLocation::Unknown,
         },
-        (ServerAddress::Ip(_), Forwarding::Nat) if target.gone => ServerPlace::Unknown,
+        (ServerAddress::Ip(_), Forwarding::Nat) if target.down => ServerLocation::Unknown,
         (ServerAddress::Ip(address), Forwarding::Nat | Forwarding::Ipvs { .. }) => {
-            ServerPlace::Address { address, port: target.port, masquerade: backends.snat }
+            ServerLocation::Address { address, port: target.port, masquerade: backends.snat }
         }
     };
     // Do not send clients to a server whose address cannot be resolved, unless there is no other server.
-    let reachable = |target: &Target| place(target) != ServerPlace::Unknown;
+    let reachable = |target: &Target| place(target) != ServerLocation::Unknown;
     let slots = |version| {
-        let some_reachable = targets.iter().any(|t| *t.weight.of(version) > 0 && reachable(t));
-        let weight = |target: &Target| match *target.weight.of(version) {
+        let some_reachable = targets.iter().any(|t| *t.weight.get(version) > 0 && reachable(t));
+        let weight = |target: &Target| match *target.weight.get(version) {
             _ if some_reachable && !reachable(target) => 0,
             weight if backends.scheduler == Scheduler::Rr => weight.min(1),
             weight => weight,
@@ -124,25 +126,27 @@ pub fn forward(
             weight => weight,
         };
         let usual: Vec<(String, u16)> = targets.iter().map(|t| (name(t), usual(t))).collect();
-        maglev::slots_of_some(&usual, &now, FORWARD_SLOTS)
+        maglev::slots_with_failover(&usual, &now, FORWARD_SLOTS)
     };
     let server = |target: &Target| {
         let name = name(target);
-        RealServer { id: number(target.address, target.port), at: place(target), name }
+        RealServer { id: server_id(target.address, target.port), at: place(target), name }
     };
     Some(Forward {
         service: service.name.clone(),
         method,
-        by: by(backends),
+        by: server_affinity(backends),
         servers: targets.iter().map(server).collect(),
         slots4: slots(IpVersion::V4),
         slots6: slots(IpVersion::V6),
-        persistence: backends.persistence.map(|time| Persistence { time, keeping: keeping(targets) }),
+        persistence: backends
+            .persistence
+            .map(|time| Persistence { time, keeping: persistent_server_indices(targets) }),
     })
 }
 
 /// Returns the services in `new` whose slots map to different servers than in `old`.
-pub fn with_other_slots(old: &[Forward], new: &[Forward]) -> Vec<String> {
+pub fn services_with_changed_slots(old: &[Forward], new: &[Forward]) -> Vec<String> {
     let same = |new: &Forward, old: &Forward| {
         let ids = |of: &Forward| of.servers.iter().map(|server| server.id).collect::<Vec<_>>();
         old.service == new.service
@@ -155,7 +159,7 @@ pub fn with_other_slots(old: &[Forward], new: &[Forward]) -> Vec<String> {
 
 /// Returns the nftables part of forwarding with IPVS, which marks packets and accepts the replies that arrive through
 /// the gateway.
-fn by_ipvs(service: &Service, backends: &Backends, targets: &[Target]) -> Option<Forward> {
+fn ipvs_forward(service: &Service, backends: &Backends, targets: &[Target]) -> Option<Forward> {
     let answering = backends.method == Method::Nat && backends.gateway.is_some();
     if backends.fwmark.is_none() && !answering {
         return None;
@@ -163,8 +167,8 @@ fn by_ipvs(service: &Service, backends: &Backends, targets: &[Target]) -> Option
     let server = |target: &Target| match target.address {
         ServerAddress::Ip(address) => Some(RealServer {
             name: name(target),
-            id: number(target.address, target.port),
-            at: ServerPlace::Address { address, port: target.port, masquerade: false },
+            id: server_id(target.address, target.port),
+            at: ServerLocation::Address { address, port: target.port, masquerade: false },
         }),
         ServerAddress::Local => None,
     };
@@ -181,14 +185,14 @@ fn by_ipvs(service: &Service, backends: &Backends, targets: &[Target]) -> Option
 
 /// Returns the indices of the servers that keep their persistent clients: those that accept new clients, and drained
 /// ones.
-fn keeping(targets: &[Target]) -> Vec<u16> {
+fn persistent_server_indices(targets: &[Target]) -> Vec<u16> {
     let keeps = |target: &Target| target.keeps_clients || target.weight.v4 > 0 || target.weight.v6 > 0;
     (0..).zip(targets).filter(|(_, target)| keeps(target)).map(|(place, _)| place).collect()
 }
 
 /// Returns the client properties that are hashed to select a server. Schedulers that ignore the client distribute
 /// individual connections.
-fn by(backends: &Backends) -> Affinity {
+fn server_affinity(backends: &Backends) -> Affinity {
     let with_port =
         backends.flags.iter().any(|flag| matches!(flag, Flag::ShPort | Flag::MhPort | Flag::Flag2));
     match (backends.persistence, backends.netmask, backends.scheduler) {
@@ -213,8 +217,8 @@ fn name(target: &Target) -> String {
 
 /// Returns the ID that connections use to refer to a server. It is stable across restarts and ranges from 1 to 2^31 -
 /// 1.
-pub fn number(address: ServerAddress, port: Option<u16>) -> u32 {
-    let digest = blake3::hash(pool::print(address, port).as_bytes());
+pub fn server_id(address: ServerAddress, port: Option<u16>) -> u32 {
+    let digest = blake3::hash(pool::format_server(address, port).as_bytes());
     digest.as_bytes().first_chunk().map_or(1, |bytes| u32::from_le_bytes(*bytes) >> 1).max(1)
 }
 
@@ -224,9 +228,9 @@ mod tests {
     use crate::director::example;
 
     fn forward_of(backends: &str, known: &[&str]) -> Forward {
-        let definition = example::forwarding(&format!("engine: nft, {backends}"));
+        let config = example::forwarding(&format!("engine: nft, {backends}"));
         let neighbours = known.iter().map(|a| (a.parse().unwrap(), MacAddr([2, 0, 0, 0, 0, 1]))).collect();
-        initial(&definition, &Hosts::new(&definition, &definition.hosts[0]), &neighbours).remove(0)
+        initial(&config, &Hosts::new(&config, &config.hosts[0]), &neighbours).remove(0)
     }
 
     fn served(slots: &[u16]) -> Vec<u16> {
@@ -238,10 +242,10 @@ mod tests {
 
     #[test]
     fn connection_limit_scales_with_memory() {
-        let gib = |gib: u64| connections(gib << 20);
+        let gib = |gib: u64| max_connections(gib << 20);
         assert_eq!([0, 1, 8, 1000].map(gib), [262_144, 262_144, 524_288, 4_194_304]);
         // The kernel reserves a varying amount of memory for itself.
-        assert_eq!(connections(7_900_000), gib(8));
+        assert_eq!(max_connections(7_900_000), gib(8));
     }
 
     #[test]
@@ -275,7 +279,7 @@ mod tests {
         let service = &example::web(&format!("method: nat, servers: [{servers}]"));
         let backends = service.backends.as_ref().unwrap();
         let slots = |ill: Option<usize>| {
-            let mut servers = pool::defined(backends);
+            let mut servers = pool::configured(backends);
             ill.into_iter().for_each(|ill| servers[ill].healthy = false);
             let targets = pool::targets(backends, &servers);
             forward(service, &targets, &Hosts::default(), &Neighbours::new()).unwrap().slots4
@@ -294,16 +298,22 @@ mod tests {
     #[test]
     fn cluster_host_is_local_server_or_remote_director() {
         let servers = "method: direct, servers: [{ address: 192.0.2.11 }, { address: 192.0.2.12 }, { address: 192.0.2.21 }]";
-        let definition = example::forwarding(servers);
-        assert!(among_servers(&definition) && definition.not_yet().is_empty());
+        let config = example::forwarding(servers);
+        assert!(hosts_are_real_servers(&config) && config.ineffective_keys().is_empty());
         let mac = MacAddr([2, 0, 0, 0, 0, 1]);
         let known = ["192.0.2.11", "192.0.2.12", "192.0.2.21"].map(|a| (a.parse().unwrap(), mac)).into();
         let places = |host: usize| -> Vec<_> {
-            let hosts = Hosts::new(&definition, &definition.hosts[host]);
-            initial(&definition, &hosts, &known)[0].servers.iter().map(|s| s.at).collect()
+            let hosts = Hosts::new(&config, &config.hosts[host]);
+            initial(&config, &hosts, &known)[0].servers.iter().map(|s| s.at).collect()
         };
-        assert_eq!(places(0), [ServerPlace::Here, ServerPlace::Director(mac), ServerPlace::Mac(mac)]);
-        assert_eq!(places(1), [ServerPlace::Director(mac), ServerPlace::Here, ServerPlace::Mac(mac)]);
+        assert_eq!(
+            places(0),
+            [ServerLocation::Local, ServerLocation::Director(mac), ServerLocation::Mac(mac)]
+        );
+        assert_eq!(
+            places(1),
+            [ServerLocation::Director(mac), ServerLocation::Local, ServerLocation::Mac(mac)]
+        );
     }
 
     #[test]

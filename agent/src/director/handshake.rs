@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use nix::libc;
 use onemac_config::Tunnel;
-use onemac_rules::{MacAddr, directing_mac};
+use onemac_rules::{MacAddr, director_source_mac};
 use pnet::packet::tcp::TcpFlags;
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -24,42 +24,42 @@ use crate::kernel::packet::PacketSocket;
 use crate::util::random;
 
 /// Maximum socket buffer space used by a small frame, in bytes, including kernel overhead.
-const ROOM_FOR_ONE: usize = 4096;
+const BUFFER_BYTES_PER_FRAME: usize = 4096;
 
 /// A probe of one server.
 #[derive(Clone, Debug)]
-pub struct Question {
+pub struct Probe {
     pub key: Key,
     pub server: IpAddr,
     /// Address and port on which the server should accept a connection.
     pub at: SocketAddr,
-    pub way: Way,
+    pub path: ProbePath,
 }
 
 /// How packets are delivered to the server.
 #[derive(Clone, Copy, Debug)]
-pub enum Way {
+pub enum ProbePath {
     /// Method `direct`: sent untranslated to the server's MAC address. If the server is another director, it serves
     /// packets that come from this director's secondary MAC address.
     Frame { to: MacAddr, is_director: bool },
     /// Method `tunnel`: encapsulated.
-    Wrapped(Tunnel),
+    Tunnelled(Tunnel),
     /// Method `nat`: routed by the kernel, with this client address as the source.
     Routed(IpAddr),
 }
 
 /// Probes all servers concurrently. Returns those whose replies arrive on the interface with index `device`, addressed
 /// to this host or to the servers' gateway. Blocks for up to `patience`.
-pub fn ask(
+pub fn probe_servers(
     device: u32,
     gateway: Option<MacAddr>,
-    questions: &[Question],
+    questions: &[Probe],
     patience: Duration,
 ) -> io::Result<BTreeSet<Key>> {
-    let socket = PacketSocket::open_for(device, libc::ETH_P_ALL as u16, &segment::accepting())?;
+    let socket = PacketSocket::open_with_filter(device, libc::ETH_P_ALL as u16, &segment::syn_ack_filter())?;
     // Replies are not read until all probes have been sent, and the default buffer only holds about 200.
-    socket.set_buffers(ROOM_FOR_ONE * (questions.len() + 64));
-    let wire = Wire { socket, mac: mac_of(device)? };
+    socket.set_buffers(BUFFER_BYTES_PER_FRAME * (questions.len() + 64));
+    let wire = ProbeSocket { socket, mac: mac_of(device)? };
     let random = u32::from_le_bytes(random::bytes().map_err(io::Error::other)?);
     // Use ports outside the kernel's ephemeral range, to avoid colliding with a real connection.
     let ports = 1024 + (random % 16_384) as u16..;
@@ -83,10 +83,10 @@ pub fn ask(
             break;
         }
         let Some(length) = wire.socket.receive(&mut buffer, left)? else { continue };
-        let Some(accepted) = wire.packet(&buffer[..length], gateway).and_then(segment::read) else {
+        let Some(accepted) = wire.packet(&buffer[..length], gateway).and_then(segment::parse_syn_ack) else {
             continue;
         };
-        let is_it = |(_, asked): &&(&Question, Segment)| {
+        let is_it = |(_, asked): &&(&Probe, Segment)| {
             (asked.to, asked.sequence.wrapping_add(1)) == (accepted.by, accepted.acknowledged)
         };
         answered.extend(asked.iter().find(is_it).map(|(question, _)| question.key.clone()));
@@ -99,10 +99,10 @@ pub fn ask(
     Ok(answered)
 }
 
-impl Question {
+impl Probe {
     /// Returns the client address to use as the source of the probe.
     fn client(&self) -> io::Result<IpAddr> {
-        if let Way::Routed(client) = self.way {
+        if let ProbePath::Routed(client) = self.path {
             return Ok(client);
         }
         // Connect a socket to find out which source address the kernel would use for this server.
@@ -112,23 +112,23 @@ impl Question {
     }
 }
 
-struct Wire {
+struct ProbeSocket {
     socket: PacketSocket,
     /// MAC address of the interface, or `None` if it has no link-layer header.
     mac: Option<MacAddr>,
 }
 
-impl Wire {
-    fn send(&self, question: &Question, segment: &Segment) -> io::Result<()> {
+impl ProbeSocket {
+    fn send(&self, question: &Probe, segment: &Segment) -> io::Result<()> {
         let packet = segment.packet().ok_or(io::ErrorKind::InvalidInput)?;
-        match question.way {
-            Way::Frame { to, is_director } => {
-                let from = self.mac.map(|own| if is_director { directing_mac(own) } else { own });
+        match question.path {
+            ProbePath::Frame { to, is_director } => {
+                let from = self.mac.map(|own| if is_director { director_source_mac(own) } else { own });
                 let frame = from.map(|from| segment::frame(from, to, &packet));
                 self.socket.send(&frame.ok_or(io::ErrorKind::InvalidInput)?)
             }
-            Way::Wrapped(tunnel) => wrapped(&packet, question.server, tunnel),
-            Way::Routed(_) => raw(&packet, question.server, libc::IPPROTO_RAW),
+            ProbePath::Tunnelled(tunnel) => send_encapsulated(&packet, question.server, tunnel),
+            ProbePath::Routed(_) => send_raw(&packet, question.server, libc::IPPROTO_RAW),
         }
     }
 
@@ -152,12 +152,12 @@ fn mac_of(device: u32) -> io::Result<Option<MacAddr>> {
 
 /// Sends a packet with the same encapsulation as IPVS: RFC 2003, RFC 2784, or version 0 of GUE
 /// (draft-ietf-intarea-gue).
-fn wrapped(packet: &[u8], server: IpAddr, tunnel: Tunnel) -> io::Result<()> {
+fn send_encapsulated(packet: &[u8], server: IpAddr, tunnel: Tunnel) -> io::Result<()> {
     let inner = if is_ipv4(packet) { libc::IPPROTO_IPIP } else { libc::IPPROTO_IPV6 };
     match tunnel {
-        Tunnel::Ipip => raw(packet, server, inner),
+        Tunnel::Ipip => send_raw(packet, server, inner),
         Tunnel::Gre => {
-            raw(&[&[0, 0], &segment::ethertype(packet), packet].concat(), server, libc::IPPROTO_GRE)
+            send_raw(&[&[0, 0], &segment::ethertype(packet), packet].concat(), server, libc::IPPROTO_GRE)
         }
         Tunnel::Gue { port } => {
             let socket = socket_for(server)?;
@@ -168,7 +168,7 @@ fn wrapped(packet: &[u8], server: IpAddr, tunnel: Tunnel) -> io::Result<()> {
 
 /// Sends `bytes` as the payload of an IP packet with the given protocol. With `IPPROTO_RAW`, `bytes` includes the IP
 /// header.
-fn raw(bytes: &[u8], to: IpAddr, protocol: i32) -> io::Result<()> {
+fn send_raw(bytes: &[u8], to: IpAddr, protocol: i32) -> io::Result<()> {
     let domain = if to.is_ipv4() { Domain::IPV4 } else { Domain::IPV6 };
     let socket = Socket::new(domain, Type::RAW, Some(Protocol::from(protocol)))?;
     socket.set_nonblocking(true)?;

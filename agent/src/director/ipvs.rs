@@ -9,30 +9,30 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use onemac_config::{ConnectionSync, Definition, IpvsTimeouts};
+use onemac_config::{ClusterConfig, ConnectionSync, IpvsTimeouts};
 use onemac_ipvs::table::{self, Destination, Method, Usage};
-use onemac_ipvs::{Change, Foreign, Ipvs, difference};
+use onemac_ipvs::{Change, ForeignServices, Ipvs, difference};
 use onemac_rules::sysctl::{Sysctl, forwarding};
 use parking_lot::Mutex;
 
 use super::neighbours;
 use super::synchronisation::Synchronisation;
-use super::timeouts::Kept;
+use super::timeouts::ManagedTimeouts;
 use super::virtual_services::VirtualService;
 use crate::control::messages::Traffic;
 use crate::kernel::sysctl;
 use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::service as codes;
 use crate::observe::warnings::Warnings;
-use crate::storage::kernel_objects::{Remembered, make_directory};
+use crate::storage::kernel_objects::{Persisted, create_directory};
 use crate::util::error::{Failure, Result};
 
 /// Utilisation of the connection maps, as a percentage, at which the warning is raised and below which it is cleared.
 const FULL_PERCENT: u64 = 80;
-const CALM_PERCENT: u64 = 70;
+const CLEAR_PERCENT: u64 = 70;
 
 /// The entries owned by this agent.
-type Own = Remembered<BTreeSet<table::Key>>;
+type OwnedEntries = Persisted<BTreeSet<table::Key>>;
 
 /// This host's IPVS table, shared between the real server worker thread and the thread that shuts the agent down.
 #[derive(Clone)]
@@ -47,12 +47,12 @@ enum State {
     Off,
     On(Box<Engine>),
     /// Everything has been removed, and no more entries may be created.
-    Ended,
+    ShutDown,
 }
 
 impl Table {
     /// Sets up the table before clients arrive, adopting any entries left by a previous agent.
-    pub fn start(run_dir: &Path, warnings: &Warnings, wanted: &Wanted) -> Result<Self> {
+    pub fn start(run_dir: &Path, warnings: &Warnings, wanted: &DesiredState) -> Result<Self> {
         let state = match wanted.services.is_empty() && open(run_dir)?.own.value.is_empty() {
             true => State::Off,
             false => State::On(Box::new(Engine::start(run_dir, wanted)?)),
@@ -62,15 +62,15 @@ impl Table {
 
     /// Reconciles the table with `wanted`. Must be called repeatedly, because servers that are no longer wanted are
     /// only removed once their connections have closed.
-    pub fn follow(&self, wanted: &Wanted) {
+    pub fn reconcile(&self, wanted: &DesiredState) {
         let mut state = self.state.lock();
         let followed = match &mut *state {
-            State::Ended => return,
+            State::ShutDown => return,
             State::Off if wanted.services.is_empty() => return,
             State::Off => {
                 Engine::start(&self.run_dir, wanted).map(|engine| *state = State::On(Box::new(engine)))
             }
-            State::On(engine) => engine.follow(wanted).map(|changes| {
+            State::On(engine) => engine.reconcile(wanted).map(|changes| {
                 changes.iter().for_each(|change| tracing::info!("IPVS: {change}"));
             }),
         };
@@ -78,14 +78,14 @@ impl Table {
         self.warnings.set_fault(&codes::IPVS_UPDATE_FAILED, fault);
         if let State::On(engine) = &mut *state {
             self.synchronise(engine, wanted);
-            self.time_out(engine, wanted);
+            self.apply_timeouts(engine, wanted);
         }
     }
 
     /// Sets the idle connection timeouts. Services do not depend on them, so errors are only reported.
-    fn time_out(&self, engine: &mut Engine, wanted: &Wanted) {
-        let Engine { ipvs, made, shared } = engine;
-        let done = made.timeouts.follow(ipvs, wanted.general.timeouts.as_ref(), *shared);
+    fn apply_timeouts(&self, engine: &mut Engine, wanted: &DesiredState) {
+        let Engine { ipvs, managed, shared } = engine;
+        let done = managed.timeouts.reconcile(ipvs, wanted.general.timeouts.as_ref(), *shared);
         done.iter().flatten().for_each(|what| tracing::info!("IPVS: {what}"));
         let fault = done.err().map(|error| LocalFault::IpvsTimeoutsNotSet { error: error.to_string() });
         self.warnings.set_fault(&codes::IPVS_TIMEOUTS_NOT_SET, fault);
@@ -93,9 +93,9 @@ impl Table {
 
     /// Configures connection synchronisation with other directors. Services do not depend on it, so errors are reported
     /// and the setup is retried later.
-    fn synchronise(&self, engine: &mut Engine, wanted: &Wanted) {
+    fn synchronise(&self, engine: &mut Engine, wanted: &DesiredState) {
         let sync = wanted.general.sync.as_ref();
-        let done = engine.made.synchronisation.follow(&mut engine.ipvs, sync);
+        let done = engine.managed.synchronisation.reconcile(&mut engine.ipvs, sync);
         done.iter().flatten().for_each(|what| tracing::info!("IPVS: {what}"));
         if let (Ok([_, ..]), Some(ConnectionSync { interface, .. })) = (done.as_deref(), sync) {
             tracing::warn!(
@@ -113,13 +113,13 @@ impl Table {
         let set = |fault| self.warnings.set_fault(&codes::CONNECTION_TABLE_FULL, fault);
         match full_percent {
             FULL_PERCENT.. => set(Some(LocalFault::ConnectionTableFull)),
-            0..CALM_PERCENT => set(None),
+            0..CLEAR_PERCENT => set(None),
             _ => {}
         }
     }
 
     /// Returns the established connections and the traffic in both directions for each real server of these services.
-    pub fn connections(&self, of: &[VirtualService]) -> Result<Vec<Carried>> {
+    pub fn connections(&self, of: &[VirtualService]) -> Result<Vec<ServerUsage>> {
         let State::On(engine) = &mut *self.state.lock() else { return Ok(Vec::new()) };
         let table = engine.ipvs.table().map_err(Failure::failed)?;
         let mut all = Vec::new();
@@ -128,7 +128,7 @@ impl Table {
                 continue;
             };
             let servers = present.service.destinations.iter().zip(&present.usage);
-            all.extend(servers.map(|(server, usage)| Carried {
+            all.extend(servers.map(|(server, usage)| ServerUsage {
                 service: wanted.service.clone(),
                 address: server.address,
                 port: server.port,
@@ -140,18 +140,18 @@ impl Table {
     }
 
     /// Permanently removes everything that this or an earlier agent has created.
-    pub fn end(&self) -> Result<()> {
-        match std::mem::replace(&mut *self.state.lock(), State::Ended) {
+    pub fn shutdown(&self) -> Result<()> {
+        match std::mem::replace(&mut *self.state.lock(), State::ShutDown) {
             State::On(mut engine) => engine.remove().map(drop),
             // A previous agent may have left entries behind.
             State::Off => clean(&self.run_dir).map(drop),
-            State::Ended => Ok(()),
+            State::ShutDown => Ok(()),
         }
     }
 }
 
 /// One real server's share of a virtual service's connections and traffic.
-pub struct Carried {
+pub struct ServerUsage {
     /// Name of the service in the configuration.
     pub service: String,
     pub address: IpAddr,
@@ -174,42 +174,43 @@ fn traffic(server: &Destination, Usage { traffic, .. }: &Usage) -> Traffic {
 
 /// Desired state of the IPVS table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct DesiredState {
     pub services: Vec<VirtualService>,
     /// Interfaces leading to the real servers whose replies return through this host.
     devices: BTreeSet<String>,
-    pub general: General,
+    pub general: GlobalSettings,
 }
 
 /// Global IPVS settings from the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct General {
+pub struct GlobalSettings {
     /// Connection synchronisation with other directors.
     sync: Option<ConnectionSync>,
     /// Timeouts after which idle connections expire.
     timeouts: Option<IpvsTimeouts>,
 }
 
-impl From<&Definition> for General {
-    fn from(definition: &Definition) -> Self {
-        General { sync: definition.sync.clone(), timeouts: definition.ipvs_timeouts }
+impl From<&ClusterConfig> for GlobalSettings {
+    fn from(config: &ClusterConfig) -> Self {
+        GlobalSettings { sync: config.sync.clone(), timeouts: config.ipvs_timeouts }
     }
 }
 
-impl Wanted {
+impl DesiredState {
     /// Creates the desired state, looking up the interfaces that the services need.
-    pub async fn new(services: Vec<VirtualService>, general: General) -> Result<Self> {
+    pub async fn new(services: Vec<VirtualService>, general: GlobalSettings) -> Result<Self> {
         let translated = services.iter().flat_map(|service| &service.entry.destinations);
         let translated = translated.filter(|server| server.method == Method::Masquerade);
-        let devices = neighbours::devices(translated.map(|server| server.address).collect()).await?;
-        Ok(Wanted { services, devices, general })
+        let devices =
+            neighbours::egress_interfaces(translated.map(|server| server.address).collect()).await?;
+        Ok(DesiredState { services, devices, general })
     }
 }
 
 /// A handle to IPVS, and a record of everything that the engine has created or changed there.
 struct Engine {
     ipvs: Ipvs,
-    made: Made,
+    managed: ManagedState,
     /// Whether other software also has virtual services.
     shared: bool,
 }
@@ -219,32 +220,32 @@ fn directory(run_dir: &Path) -> PathBuf {
 }
 
 /// Entries and settings that are recorded in the run directory.
-struct Made {
-    own: Own,
-    sysctls: sysctl::Changed,
+struct ManagedState {
+    own: OwnedEntries,
+    sysctls: sysctl::SavedSysctls,
     synchronisation: Synchronisation,
-    timeouts: Kept,
+    timeouts: ManagedTimeouts,
 }
 
-fn open(run_dir: &Path) -> Result<Made> {
+fn open(run_dir: &Path) -> Result<ManagedState> {
     let dir = directory(run_dir);
-    Ok(Made {
-        own: Own::load(&dir, "services.json")?,
-        sysctls: sysctl::Changed::load(&dir, &Warnings::default())?,
+    Ok(ManagedState {
+        own: OwnedEntries::load(&dir, "services.json")?,
+        sysctls: sysctl::SavedSysctls::load(&dir, &Warnings::default())?,
         synchronisation: Synchronisation::load(&dir)?,
-        timeouts: Kept::load(&dir)?,
+        timeouts: ManagedTimeouts::load(&dir)?,
     })
 }
 
 impl Engine {
     /// Sets up the table alongside other software's entries, and adopts those of a previous agent. On failure, the
     /// table is left as it was.
-    fn start(run_dir: &Path, wanted: &Wanted) -> Result<Self> {
+    fn start(run_dir: &Path, wanted: &DesiredState) -> Result<Self> {
         let ipvs = Ipvs::open().map_err(Failure::failed)?;
-        make_directory(&directory(run_dir))?;
-        let mut engine = Engine { ipvs, made: open(run_dir)?, shared: false };
-        let new = engine.made.own.value.is_empty();
-        match engine.follow(wanted) {
+        create_directory(&directory(run_dir))?;
+        let mut engine = Engine { ipvs, managed: open(run_dir)?, shared: false };
+        let new = engine.managed.own.value.is_empty();
+        match engine.reconcile(wanted) {
             Ok(_) => Ok(engine),
             Err(error) => {
                 // Only roll back a fresh table, because a previous agent's entries may have live connections.
@@ -258,14 +259,14 @@ impl Engine {
 
     /// Reconciles the table with `wanted` and returns the changes. Must be called repeatedly, because servers that are
     /// no longer wanted are only removed once their connections have closed.
-    fn follow(&mut self, wanted: &Wanted) -> Result<Vec<Change>> {
+    fn reconcile(&mut self, wanted: &DesiredState) -> Result<Vec<Change>> {
         let mut present = self.ipvs.table().map_err(Failure::failed)?;
         let all = present.iter().map(|present| present.service.key);
-        let foreign: Vec<_> = all.filter(|key| !self.made.own.value.contains(key)).collect();
+        let foreign: Vec<_> = all.filter(|key| !self.managed.own.value.contains(key)).collect();
         self.shared = !foreign.is_empty();
-        let hidden = hidden(foreign.into_iter(), &wanted.services);
+        let hidden = shadowed_services(foreign.into_iter(), &wanted.services);
         if !hidden.is_empty() {
-            return Err(refused(&Foreign(hidden)));
+            return Err(conflict_error(&ForeignServices(hidden)));
         }
         let (mut services, mut stranded) = (Vec::new(), false);
         for service in &wanted.services {
@@ -273,18 +274,18 @@ impl Engine {
             stranded |= present.as_ref().is_some_and(|present| service.has_stranded_clients(present));
             services.push(service.next_entry(present));
         }
-        let changes =
-            difference(&present, &services, &self.made.own.value).map_err(|foreign| refused(&foreign))?;
-        self.made.sysctls.apply(&settings(wanted, stranded))?;
+        let changes = difference(&present, &services, &self.managed.own.value)
+            .map_err(|foreign| conflict_error(&foreign))?;
+        self.managed.sysctls.apply(&settings(wanted, stranded))?;
         for change in &changes {
             if let Change::AddService(service) = change {
-                self.made.own.value.insert(service.key);
-                self.made.own.save()?;
+                self.managed.own.value.insert(service.key);
+                self.managed.own.save()?;
             }
-            self.ipvs.change(change).map_err(Failure::failed)?;
+            self.ipvs.apply(change).map_err(Failure::failed)?;
             if let Change::DeleteService(key) = change {
-                self.made.own.value.remove(key);
-                self.made.own.save()?;
+                self.managed.own.value.remove(key);
+                self.managed.own.save()?;
             }
         }
         Ok(changes)
@@ -292,14 +293,14 @@ impl Engine {
 
     /// Removes everything that agents have created, even if it is in use, and returns a description of each item.
     fn remove(&mut self) -> Result<Vec<String>> {
-        let own = std::mem::take(&mut self.made.own.value);
-        let settings = self.made.sysctls.paths();
+        let own = std::mem::take(&mut self.managed.own.value);
+        let settings = self.managed.sysctls.paths();
         // Run all steps even if one of them fails, for example because the disk is full.
         let removed = self.ipvs.remove(own).map_err(Failure::failed);
-        let saved = if removed.is_ok() { self.made.own.save() } else { Ok(()) };
-        let synchronisation = self.made.synchronisation.stop(&mut self.ipvs);
-        let timeouts = self.made.timeouts.restore(&mut self.ipvs);
-        self.made.sysctls.restore()?;
+        let saved = if removed.is_ok() { self.managed.own.save() } else { Ok(()) };
+        let synchronisation = self.managed.synchronisation.stop(&mut self.ipvs);
+        let timeouts = self.managed.timeouts.restore(&mut self.ipvs);
+        self.managed.sysctls.restore()?;
         let mut told: Vec<String> =
             removed?.iter().map(|key| format!("IPVS virtual service {key}")).collect();
         saved?;
@@ -316,17 +317,17 @@ impl Engine {
 
 /// Removes everything left by a previous agent, and returns a description of each item.
 pub fn clean(run_dir: &Path) -> Result<Vec<String>> {
-    let made = open(run_dir)?;
-    let Made { own, sysctls, synchronisation, timeouts } = &made;
+    let managed = open(run_dir)?;
+    let ManagedState { own, sysctls, synchronisation, timeouts } = &managed;
     let nothing = own.value.is_empty() && sysctls.paths().is_empty();
-    if nothing && synchronisation.is_off() && timeouts.is_off() {
+    if nothing && synchronisation.is_off() && timeouts.is_unchanged() {
         return Ok(Vec::new());
     }
-    Engine { ipvs: Ipvs::open().map_err(Failure::failed)?, made, shared: false }.remove()
+    Engine { ipvs: Ipvs::open().map_err(Failure::failed)?, managed, shared: false }.remove()
 }
 
 /// Returns other software's virtual services that ours would shadow, because the kernel matches firewall marks first.
-fn hidden(others: impl Iterator<Item = table::Key>, wanted: &[VirtualService]) -> Vec<table::Key> {
+fn shadowed_services(others: impl Iterator<Item = table::Key>, wanted: &[VirtualService]) -> Vec<table::Key> {
     let is_hidden = |other: &table::Key| {
         let table::Key::Address { address, protocol, port } = *other else { return false };
         wanted.iter().flat_map(|service| &service.marked).any(|marked| {
@@ -337,7 +338,7 @@ fn hidden(others: impl Iterator<Item = table::Key>, wanted: &[VirtualService]) -
     others.filter(is_hidden).collect()
 }
 
-fn refused(Foreign(keys): &Foreign) -> Failure {
+fn conflict_error(ForeignServices(keys): &ForeignServices) -> Failure {
     let line = |key| {
         format!(
             "IPVS virtual service {key} already exists and was not created by onemac; remove it with `ipvsadm -D {key}` \
@@ -351,7 +352,7 @@ fn refused(Foreign(keys): &Foreign) -> Failure {
 const REFRESH_S: u32 = 10;
 
 /// Returns the IPVS sysctls. `stranded` is true if persistence is keeping clients on an unhealthy or removed server.
-fn settings(Wanted { services, devices, general }: &Wanted, stranded: bool) -> Vec<Sysctl> {
+fn settings(DesiredState { services, devices, general }: &DesiredState, stranded: bool) -> Vec<Sysctl> {
     let setting = |name: &str, value, reason| Sysctl {
         path: format!("net/ipv4/vs/{name}"),
         value,
@@ -387,11 +388,11 @@ fn settings(Wanted { services, devices, general }: &Wanted, stranded: bool) -> V
 mod tests {
     use super::*;
     use crate::director::example;
-    use crate::director::virtual_services::{commands, defined};
+    use crate::director::virtual_services::{commands, from_config};
 
     #[test]
     fn converts_config_to_ipvsadm_commands() {
-        let wanted = defined(&example::definition(
+        let wanted = from_config(&example::config(
             "ports: [80], vips: [192.0.2.25], backends: { method: nat, engine: ipvs, scheduler: mh, flags: [mh-port], \
              persistence: 300s, netmask: 255.255.255.0, \
              servers: [{ address: 10.0.0.1, port: 8080, weight: 2, u_threshold: 9 }, { address: local }] }",
@@ -404,14 +405,14 @@ mod tests {
                 "ipvsadm -a -t 192.0.2.25:80 -r 127.0.0.1:80 -g -w 1",
             ]
         );
-        let wanted = Wanted { services: wanted, ..Wanted::default() };
+        let wanted = DesiredState { services: wanted, ..DesiredState::default() };
         assert!(settings(&wanted, false).iter().any(|setting| setting.path.ends_with("sloppy_tcp")));
     }
 
     #[test]
     fn detects_services_shadowed_by_fwmark() {
         let backends = "{ method: direct, engine: ipvs, fwmark: 7, servers: [{ address: 192.0.2.21 }] }";
-        let wanted = defined(&example::definition(&format!("ports: [80, 8000-8010], backends: {backends}")));
+        let wanted = from_config(&example::config(&format!("ports: [80, 8000-8010], backends: {backends}")));
         let at = |address: &str, protocol, port| table::Key::Address {
             address: address.parse().unwrap(),
             protocol,
@@ -425,7 +426,7 @@ mod tests {
             at("192.0.2.26", table::Protocol::Tcp, 80),
             table::Key::Mark { mark: 8, ipv6: false },
         ];
-        assert_eq!(hidden(others.into_iter(), &wanted), [ours]);
+        assert_eq!(shadowed_services(others.into_iter(), &wanted), [ours]);
     }
 
     #[test]

@@ -47,7 +47,7 @@ pub fn slots(servers: &[(String, u16)], slots: u32) -> Vec<u16> {
 
 /// Assigns slots while some servers that have a weight in `usual` have none in `now`. The remaining servers take over
 /// those servers' slots and keep all of their own.
-pub fn slots_of_some(usual: &[(String, u16)], now: &[(String, u16)], slots: u32) -> Vec<u16> {
+pub fn slots_with_failover(usual: &[(String, u16)], now: &[(String, u16)], slots: u32) -> Vec<u16> {
     let others = self::slots(now, slots);
     if others.is_empty() || usual == now {
         return others;

@@ -27,13 +27,13 @@ pub struct Meters {
 
 impl Meters {
     /// Updates the meters from the kernel's counters as read at `now`.
-    pub fn take(&mut self, now: Time, counted: &BTreeMap<Key, Traffic>) {
+    pub fn update(&mut self, now: Time, counted: &BTreeMap<Key, Traffic>) {
         let passed = self.read.replace(now).map(|before| now.since(before).as_millis().max(1) as u64);
         let mut of_services: BTreeMap<&str, Traffic> = BTreeMap::new();
         self.servers.retain(|key, _| counted.contains_key(key));
         for (key, now) in counted {
             let meter = self.servers.entry(key.clone()).or_default();
-            let more = now.with(meter.last, |now, last| if now < last { now } else { now - last });
+            let more = now.combine_with(meter.last, |now, last| if now < last { now } else { now - last });
             meter.last = *now;
             meter.add(more, passed);
             let sum = of_services.entry(&key.0).or_default();
@@ -45,11 +45,11 @@ impl Meters {
         }
     }
 
-    pub fn of_server(&self, key: &Key) -> Meter {
+    pub fn for_server(&self, key: &Key) -> Meter {
         self.servers.get(key).copied().unwrap_or_default()
     }
 
-    pub fn of_service(&self, service: &str) -> Meter {
+    pub fn for_service(&self, service: &str) -> Meter {
         self.services.get(service).copied().unwrap_or_default()
     }
 }
@@ -58,9 +58,11 @@ impl Meter {
     /// Adds new traffic. `passed` is the time since the last reading in milliseconds, or `None` for the first reading,
     /// which yields no rate.
     fn add(&mut self, more: Traffic, passed: Option<u64>) {
-        self.total = more.with(self.total, u64::saturating_add);
+        self.total = more.combine_with(self.total, u64::saturating_add);
         self.per_second = match passed {
-            Some(passed) => more.with(more, |more, _| (more.saturating_mul(1000) + passed / 2) / passed),
+            Some(passed) => {
+                more.combine_with(more, |more, _| (more.saturating_mul(1000) + passed / 2) / passed)
+            }
             None => Traffic::default(),
         };
     }
@@ -82,9 +84,9 @@ mod tests {
                     Traffic { connections: Some(*connections), ..Traffic::default() },
                 )
             });
-            meters.take(start + Duration::from_secs(seconds), &counted.collect());
-            let a = meters.of_server(&("web".into(), "a".into()));
-            let web = meters.of_service("web");
+            meters.update(start + Duration::from_secs(seconds), &counted.collect());
+            let a = meters.for_server(&("web".into(), "a".into()));
+            let web = meters.for_service("web");
             [a.total, a.per_second, web.total, web.per_second].map(|traffic| traffic.connections)
         };
         assert_eq!(count(1, &[("a", 10), ("b", 5)]), [Some(10), None, Some(15), None]);

@@ -11,7 +11,7 @@ use netlink_packet_route::neighbour::{
 };
 use netlink_packet_route::route::RouteAttribute;
 use nix::net::if_::if_nametoindex;
-use onemac_config::{Definition, Method};
+use onemac_config::{ClusterConfig, Method};
 use onemac_core::time::Time;
 use onemac_rules::MacAddr;
 use rtnetlink::Handle;
@@ -28,55 +28,55 @@ const DISCARD: u16 = 9;
 const SILENT: Duration = Duration::from_secs(2);
 
 /// Reads the kernel's neighbour table and triggers address resolution.
-pub struct Watch {
+pub struct NeighbourMonitor {
     handle: Handle,
-    pub heard: Heard,
+    pub reachability: ServerReachability,
 }
 
 /// State of the real servers' machines, accumulated from the kernel's neighbour table.
 #[derive(Debug, Default)]
-pub struct Heard {
+pub struct ServerReachability {
     /// Last known MAC address of each server on the service network. Connections keep using it while the kernel
     /// resolves the address again.
     pub known: Neighbours,
     /// Servers on the service network that respond to address resolution.
-    pub answering: BTreeSet<IpAddr>,
+    pub responding: BTreeSet<IpAddr>,
     /// Servers on any segment whose machines have stopped responding.
     pub silent: BTreeSet<IpAddr>,
     /// When the kernel's unanswered requests for each address started.
-    asked: BTreeMap<IpAddr, Time>,
+    unresolved_since: BTreeMap<IpAddr, Time>,
 }
 
 /// The servers to look up in the kernel's neighbour table.
 #[derive(Debug, Default)]
-pub struct Watched {
+pub struct WatchedServers {
     /// Servers on the service network that are reached directly by MAC address.
     pub direct: BTreeSet<IpAddr>,
     pub all: BTreeSet<IpAddr>,
-    pub ill: BTreeSet<IpAddr>,
+    pub unhealthy: BTreeSet<IpAddr>,
 }
 
-impl Heard {
+impl ServerReachability {
     /// Updates the state from the neighbour table as read at `now`. `device` is the index of the service interface.
-    fn take(&mut self, now: Time, table: &[Neighbour], device: Option<u32>, watched: &Watched) {
+    fn update(&mut self, now: Time, table: &[Neighbour], device: Option<u32>, watched: &WatchedServers) {
         self.silent.retain(|address| watched.all.contains(address));
         for address in &watched.all {
             let entries = || table.iter().filter(|one| one.address == *address).map(|one| &one.entry);
             let is_heard = entries().any(|entry| matches!(entry, Entry::Known { fresh: true, .. }));
             let has_failed = entries().any(|entry| matches!(entry, Entry::Failed));
             // A stale entry on another interface, such as the gateway interface, is irrelevant here.
-            let is_asked = entries().any(|entry| matches!(entry, Entry::Asked));
+            let is_asked = entries().any(|entry| matches!(entry, Entry::Incomplete));
             match (is_heard, has_failed, is_asked) {
                 (false, true, _) => drop(self.silent.insert(*address)),
                 // While packets keep arriving for a machine, the kernel restarts resolution as soon as it fails.
                 (false, false, true) => {
-                    let since = *self.asked.entry(*address).or_insert(now);
+                    let since = *self.unresolved_since.entry(*address).or_insert(now);
                     if now.since(since) >= SILENT {
                         self.silent.insert(*address);
                     }
                 }
                 _ => {
-                    self.asked.remove(address);
+                    self.unresolved_since.remove(address);
                     if entries().next().is_some() {
                         self.silent.remove(address);
                     }
@@ -84,27 +84,31 @@ impl Heard {
             }
         }
         self.known.retain(|address, _| watched.direct.contains(address));
-        self.answering.retain(|address| watched.direct.contains(address) && !self.silent.contains(address));
+        self.responding.retain(|address| watched.direct.contains(address) && !self.silent.contains(address));
         for one in
             table.iter().filter(|one| Some(one.device) == device && watched.direct.contains(&one.address))
         {
             if let Entry::Known { mac, .. } = one.entry {
                 self.known.insert(one.address, mac);
-                self.answering.insert(one.address);
+                self.responding.insert(one.address);
             }
         }
     }
 }
 
-impl Watch {
-    /// Must be called from the runtime that will call [`look`](Self::look).
+impl NeighbourMonitor {
+    /// Must be called from the runtime that will call [`refresh`](Self::look).
     pub fn open(known: Neighbours) -> Result<Self> {
-        let heard = Heard { answering: known.keys().copied().collect(), known, ..Heard::default() };
-        Ok(Watch { handle: rtnl::connect()?, heard })
+        let reachability = ServerReachability {
+            responding: known.keys().copied().collect(),
+            known,
+            ..ServerReachability::default()
+        };
+        Ok(NeighbourMonitor { handle: rtnl::connect()?, reachability })
     }
 
     /// Reads the neighbour table and triggers resolution for servers whose entries are stale.
-    pub async fn look(&mut self, now: Time, device: &str, watched: &Watched) {
+    pub async fn refresh(&mut self, now: Time, device: &str, watched: &WatchedServers) {
         if watched.all.is_empty() {
             return;
         }
@@ -113,10 +117,10 @@ impl Watch {
             Err(error) => return tracing::warn!("{error}"),
         };
         let device = if_nametoindex(device).ok();
-        self.heard.take(now, &table, device, watched);
+        self.reachability.update(now, &table, device, watched);
         // The kernel considers a machine reachable for about 30 seconds, so force a probe of unhealthy ones.
         let believed = |one: &&Neighbour| matches!(one.entry, Entry::Known { believed: true, .. });
-        for one in table.iter().filter(believed).filter(|one| watched.ill.contains(&one.address)) {
+        for one in table.iter().filter(believed).filter(|one| watched.unhealthy.contains(&one.address)) {
             verify(&self.handle, one).await;
         }
         let is_fresh = |server: &IpAddr| {
@@ -126,15 +130,20 @@ impl Watch {
         let stale = watched.direct.iter().filter(|server| !is_fresh(server));
         // An unresponsive server gets no client traffic, so without a health check nothing else would reveal that it is
         // back.
-        stale.chain(self.heard.silent.difference(&watched.direct)).for_each(|server| ask(*server));
+        stale
+            .chain(self.reachability.silent.difference(&watched.direct))
+            .for_each(|server| trigger_resolution(*server));
     }
 
     /// Returns the index of the outgoing interface for each server. Unreachable and local servers are omitted.
-    pub async fn devices(&self, servers: impl IntoIterator<Item = IpAddr>) -> BTreeMap<IpAddr, u32> {
+    pub async fn egress_interfaces(
+        &self,
+        servers: impl IntoIterator<Item = IpAddr>,
+    ) -> BTreeMap<IpAddr, u32> {
         let own = if_nametoindex("lo").unwrap_or_default();
         let mut devices = BTreeMap::new();
         for server in servers {
-            let way = way(&self.handle, server).await;
+            let way = lookup_route(&self.handle, server).await;
             devices.extend(way.filter(|way| way.device != own).map(|way| (server, way.device)));
         }
         devices
@@ -160,7 +169,7 @@ enum Entry {
         believed: bool,
     },
     /// Resolution is in progress, either for the first time or after a failure.
-    Asked,
+    Incomplete,
     /// The kernel sent several requests and got no reply.
     Failed,
 }
@@ -189,7 +198,7 @@ fn read(neighbour: &NeighbourMessage) -> Option<Neighbour> {
         Reachable => known(true, true)?,
         Permanent | Noarp => known(true, false)?,
         Stale | Delay | Probe => known(false, false)?,
-        Incomplete => Entry::Asked,
+        Incomplete => Entry::Incomplete,
         Failed => Entry::Failed,
         _ => return None,
     };
@@ -197,7 +206,7 @@ fn read(neighbour: &NeighbourMessage) -> Option<Neighbour> {
 }
 
 /// Sends a datagram to a server, which makes the kernel resolve its MAC address or confirm a stale one.
-fn ask(server: IpAddr) {
+fn trigger_resolution(server: IpAddr) {
     // Ignore errors, because failures show up in the neighbour table.
     if let Ok(socket) = addresses::socket_for(server) {
         let _ = socket.set_nonblocking(true);
@@ -206,22 +215,22 @@ fn ask(server: IpAddr) {
 }
 
 /// The route that a packet for an address takes out of this host.
-struct Way {
+struct Route {
     device: u32,
     by_gateway: bool,
 }
 
-async fn way(handle: &Handle, to: IpAddr) -> Option<Way> {
+async fn lookup_route(handle: &Handle, to: IpAddr) -> Option<Route> {
     let found =
         std::pin::pin!(handle.route().get(rtnl::route_to(to).ok()?).execute()).try_next().await.ok()??;
     let device = *attribute!(found.attributes, RouteAttribute::Oif)?;
-    Some(Way { device, by_gateway: rtnl::has_gateway(&found.attributes) })
+    Some(Route { device, by_gateway: rtnl::has_gateway(&found.attributes) })
 }
 
 /// Rejects servers with method `direct` that are not on the service network. This runs before any kernel state is
 /// created. Returns the MAC addresses that the kernel already knows for the valid servers.
-pub async fn survey(definition: &Definition, device: &str) -> Result<Neighbours> {
-    let direct: BTreeSet<IpAddr> = servers(definition, Method::Direct).collect();
+pub async fn validate_direct_servers(config: &ClusterConfig, device: &str) -> Result<Neighbours> {
+    let direct: BTreeSet<IpAddr> = servers(config, Method::Direct).collect();
     if direct.is_empty() {
         return Ok(Neighbours::new());
     }
@@ -230,14 +239,14 @@ pub async fn survey(definition: &Definition, device: &str) -> Result<Neighbours>
     let Ok(index) = if_nametoindex(device) else { return Ok(Neighbours::new()) };
     let own = if_nametoindex("lo").ok();
     for server in &direct {
-        let why = match way(&handle, *server).await {
-            Some(Way { device, by_gateway: false }) if device == index => {
-                ask(*server);
+        let why = match lookup_route(&handle, *server).await {
+            Some(Route { device, by_gateway: false }) if device == index => {
+                trigger_resolution(*server);
                 continue;
             }
             // The server is this host.
-            Some(Way { device, .. }) if Some(device) == own && definition.is_host(*server) => continue,
-            Some(Way { by_gateway: true, .. }) => "behind a router",
+            Some(Route { device, .. }) if Some(device) == own && config.is_host(*server) => continue,
+            Some(Route { by_gateway: true, .. }) => "behind a router",
             Some(_) => "on another interface's network",
             None => "unreachable (no route)",
         };
@@ -257,14 +266,14 @@ pub async fn survey(definition: &Definition, device: &str) -> Result<Neighbours>
 }
 
 /// Returns the interfaces through which servers with method `nat` are reached.
-pub async fn devices(servers: BTreeSet<IpAddr>) -> Result<BTreeSet<String>> {
+pub async fn egress_interfaces(servers: BTreeSet<IpAddr>) -> Result<BTreeSet<String>> {
     if servers.is_empty() {
         return Ok(BTreeSet::new());
     }
     let handle = rtnl::connect()?;
     let mut devices = BTreeSet::new();
     for server in servers {
-        if let Some(Way { device, .. }) = way(&handle, server).await
+        if let Some(Route { device, .. }) = lookup_route(&handle, server).await
             && let Ok(name) = nix::net::if_::if_indextoname(device)
         {
             devices.insert(name.to_string_lossy().into_owned());
@@ -275,8 +284,8 @@ pub async fn devices(servers: BTreeSet<IpAddr>) -> Result<BTreeSet<String>> {
 }
 
 /// Returns the addresses of all servers that use this forwarding method, including sorry servers.
-pub fn servers(definition: &Definition, method: Method) -> impl Iterator<Item = IpAddr> {
-    let backends = definition.services.iter().filter_map(|service| service.backends.as_ref());
+pub fn servers(config: &ClusterConfig, method: Method) -> impl Iterator<Item = IpAddr> {
+    let backends = config.services.iter().filter_map(|service| service.backends.as_ref());
     let of_method = backends.filter(move |backends| backends.method == method);
     of_method.flat_map(pool::addresses).filter_map(pool::ip)
 }
@@ -289,18 +298,24 @@ mod tests {
     #[test]
     fn detects_unresponsive_neighbour() {
         let address: IpAddr = [10, 77, 0, 151].into();
-        let watched = Watched { all: [address].into(), ..Watched::default() };
-        let mut heard = Heard::default();
+        let watched = WatchedServers { all: [address].into(), ..WatchedServers::default() };
+        let mut heard = ServerReachability::default();
         let mut look = |seconds, entry: Option<Entry>| {
             let table: Vec<_> =
                 entry.into_iter().map(|entry| Neighbour { device: 3, address, entry }).collect();
-            heard.take(Time::default() + Duration::from_secs(seconds), &table, Some(2), &watched);
+            heard.update(Time::default() + Duration::from_secs(seconds), &table, Some(2), &watched);
             !heard.silent.is_empty()
         };
         let known = || Some(Entry::Known { mac: MacAddr([2, 0, 0, 0, 0, 1]), fresh: false, believed: false });
-        assert_eq!([look(0, Some(Entry::Asked)), look(1, Some(Entry::Asked)), look(2, known())], [false; 3]);
-        assert_eq!([look(3, Some(Entry::Asked)), look(4, None), look(5, Some(Entry::Asked))], [false; 3]);
-        assert_eq!([look(6, Some(Entry::Asked)), look(7, Some(Entry::Asked))], [false, true]);
+        assert_eq!(
+            [look(0, Some(Entry::Incomplete)), look(1, Some(Entry::Incomplete)), look(2, known())],
+            [false; 3]
+        );
+        assert_eq!(
+            [look(3, Some(Entry::Incomplete)), look(4, None), look(5, Some(Entry::Incomplete))],
+            [false; 3]
+        );
+        assert_eq!([look(6, Some(Entry::Incomplete)), look(7, Some(Entry::Incomplete))], [false, true]);
         assert_eq!([look(8, None), look(9, known()), look(10, Some(Entry::Failed))], [true, false, true]);
     }
 }

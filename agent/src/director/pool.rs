@@ -3,10 +3,10 @@
 use std::net::{IpAddr, SocketAddr};
 
 use onemac_config::{Backends, Check, Method, Quorum, ServerAddress, Service};
-use onemac_core::sight::{IpVersion, PerVersion};
+use onemac_core::delivery::{IpVersion, PerVersion};
 
-/// Value of [`Server::warmth`] for a server that has reached its full weight.
-pub const WARM: u16 = 1000;
+/// Value of [`Server::slow_start_progress`] for a server that has reached its full weight.
+pub const SLOW_START_COMPLETE: u16 = 1000;
 
 /// Identifies a server by its service name and its [textual address](Server::text).
 pub type Key = (String, String);
@@ -25,15 +25,15 @@ pub struct Server {
     /// Result of the health check. Always true if there is no check.
     pub healthy: bool,
     /// Fraction of its weight that the server has reached since it became healthy (`slow_start`), in thousandths from 0
-    /// to [`WARM`].
-    pub warmth: u16,
+    /// to [`SLOW_START_COMPLETE`].
+    pub slow_start_progress: u16,
     /// Percentage of its weight that the server requests based on its load (`feedback`). At 0 it gets no new clients.
-    pub wants: u8,
+    pub feedback_percent: u8,
     /// Whether an operator has removed the server. It stays in the list for the sake of its existing connections.
     pub removed: bool,
     /// Whether the server's machine has stopped responding. Its connections are lost, even if the clients have not
     /// noticed yet.
-    pub gone: bool,
+    pub down: bool,
 }
 
 impl Server {
@@ -46,16 +46,16 @@ impl Server {
             u_threshold: 0,
             l_threshold: 0,
             healthy: true,
-            warmth: WARM,
-            wants: 100,
+            slow_start_progress: SLOW_START_COMPLETE,
+            feedback_percent: 100,
             removed: true,
-            gone: false,
+            down: false,
         }
     }
 
     /// Formats the address and port the way operators write them.
     pub fn text(&self) -> String {
-        print(self.address, self.port)
+        format_server(self.address, self.port)
     }
 
     pub fn key(&self, service: &Service) -> Key {
@@ -74,7 +74,7 @@ pub fn addresses(backends: &Backends) -> impl Iterator<Item = ServerAddress> {
 }
 
 /// Returns a server's own health check, falling back to the check shared by all servers.
-pub fn check_of(service: &Service, server: (ServerAddress, Option<u16>)) -> Option<&Check> {
+pub fn health_check_for(service: &Service, server: (ServerAddress, Option<u16>)) -> Option<&Check> {
     let backends = service.backends.as_ref()?;
     let defined = backends.servers.iter().find(|known| (known.address, known.port) == server);
     let own = defined.and_then(|server| server.check.as_ref());
@@ -82,7 +82,7 @@ pub fn check_of(service: &Service, server: (ServerAddress, Option<u16>)) -> Opti
 }
 
 /// Formats a real server the way operators write it, including the port if it differs from the service's.
-pub fn print(address: ServerAddress, port: Option<u16>) -> String {
+pub fn format_server(address: ServerAddress, port: Option<u16>) -> String {
     match (address, port) {
         (ServerAddress::Local, None) => "local".into(),
         (ServerAddress::Local, Some(port)) => format!("local:{port}"),
@@ -105,11 +105,11 @@ pub struct Target {
     /// Whether clients bound to this server by `persistence` stay on it. This is true for a drained server.
     pub keeps_clients: bool,
     /// Whether the server is down, so that its connections are lost.
-    pub gone: bool,
+    pub down: bool,
 }
 
 /// Returns the configured servers, all marked as healthy.
-pub fn defined(backends: &Backends) -> Vec<Server> {
+pub fn configured(backends: &Backends) -> Vec<Server> {
     let server = |s: &onemac_config::Server| Server {
         weight: s.weight,
         u_threshold: s.u_threshold,
@@ -132,7 +132,7 @@ pub fn has_quorum(backends: &Backends, servers: &[Server]) -> bool {
 
 /// Resolves the hysteresis into a plain threshold: the lower one while the quorum is held, or the upper one needed to
 /// regain it if it is `lost`.
-pub fn quorum_at_present(quorum: Quorum, lost: bool) -> Quorum {
+pub fn effective_quorum(quorum: Quorum, lost: bool) -> Quorum {
     match quorum {
         Quorum::Weight { weight, hysteresis } if lost => {
             Quorum::Weight { weight: weight + hysteresis, hysteresis: 0 }
@@ -154,7 +154,7 @@ pub fn last_resort(backends: &Backends, servers: &[Server]) -> Option<String> {
         let sorry = backends.sorry.filter(|sorry| serves(backends.method, sorry.address, version));
         match sorry {
             Some(sorry) if none_is_well || !has_quorum(backends, servers) => {
-                Some(format!("the sorry server {}", print(sorry.address, sorry.port)))
+                Some(format!("the sorry server {}", format_server(sorry.address, sorry.port)))
             }
             None if none_is_well => Some("all servers, including unhealthy ones".to_owned()),
             _ => None,
@@ -178,14 +178,14 @@ pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
         u_threshold: 0,
         l_threshold: 0,
         keeps_clients: false,
-        gone: false,
+        down: false,
     };
     let of = |s: &Server| Target {
         usual_weight: s.weight,
         u_threshold: s.u_threshold,
         l_threshold: s.l_threshold,
         keeps_clients: s.healthy && !s.removed,
-        gone: s.gone,
+        down: s.down,
         ..target(s.address, s.port)
     };
     let mut targets: Vec<Target> = servers.iter().map(of).collect();
@@ -203,18 +203,20 @@ pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
                 targets.len() - 1
             });
             (targets[at].u_threshold, targets[at].l_threshold) = (0, 0);
-            *targets[at].weight.of_mut(version) = 1;
+            *targets[at].weight.get_mut(version) = 1;
             // The sorry server also takes over the other servers' persistent clients.
             targets.iter_mut().for_each(|target| target.keeps_clients = false);
             continue;
         }
         // If all servers request 0 %, ignore the feedback and use their full weights.
-        let is_willing = |s: &Server| s.healthy && s.weight > 0 && s.wants > 0;
+        let is_willing = |s: &Server| s.healthy && s.weight > 0 && s.feedback_percent > 0;
         let none_is_willing = !of_version().any(is_willing);
         for (server, target) in servers.iter().zip(&mut targets).filter(|(s, _)| serves(s.address)) {
-            *target.weight.of_mut(version) = match server.healthy || none_is_well {
-                true if none_is_willing => reached(&Server { wants: 100, ..server.clone() }),
-                true => reached(server),
+            *target.weight.get_mut(version) = match server.healthy || none_is_well {
+                true if none_is_willing => {
+                    effective_weight(&Server { feedback_percent: 100, ..server.clone() })
+                }
+                true => effective_weight(server),
                 false => 0,
             };
         }
@@ -229,10 +231,11 @@ pub fn serves(method: Method, address: ServerAddress, version: IpVersion) -> boo
 
 /// Returns a server's weight after applying slow start and feedback. It is at least 1, unless the server is drained or
 /// requests 0 %.
-fn reached(server: &Server) -> u16 {
-    let part = u64::from(server.warmth.min(WARM)) * u64::from(server.wants.min(100));
-    let reached = u64::from(server.weight) * part / (u64::from(WARM) * 100);
-    u16::try_from(reached).unwrap_or(u16::MAX).max(server.weight.min(server.wants.into()).min(1))
+fn effective_weight(server: &Server) -> u16 {
+    let part = u64::from(server.slow_start_progress.min(SLOW_START_COMPLETE))
+        * u64::from(server.feedback_percent.min(100));
+    let reached = u64::from(server.weight) * part / (u64::from(SLOW_START_COMPLETE) * 100);
+    u16::try_from(reached).unwrap_or(u16::MAX).max(server.weight.min(server.feedback_percent.into()).min(1))
 }
 
 #[cfg(test)]
@@ -249,7 +252,7 @@ mod tests {
     #[test]
     fn drained_server_keeps_persistent_clients() {
         let backends = backends("persistence: 300s");
-        let mut servers = defined(&backends);
+        let mut servers = configured(&backends);
         let keeps = |servers: &[Server]| -> Vec<bool> {
             targets(&backends, servers).iter().map(|target| target.keeps_clients).collect()
         };
@@ -261,7 +264,7 @@ mod tests {
     }
 
     fn weights(backends: &Backends, healthy: [bool; 2]) -> Vec<u16> {
-        let mut servers = defined(backends);
+        let mut servers = configured(backends);
         servers.iter_mut().zip(healthy).for_each(|(server, healthy)| server.healthy = healthy);
         targets(backends, &servers).iter().map(|t| t.weight.v4).collect()
     }
@@ -279,10 +282,10 @@ mod tests {
     fn weight_quorum_has_hysteresis() {
         let backends = backends("quorum: { weight: 20, hysteresis: 5 }");
         let has = |lost: bool, healthy: [bool; 2], weight: u16| {
-            let mut servers = defined(&backends);
+            let mut servers = configured(&backends);
             servers.iter_mut().zip(healthy).for_each(|(server, healthy)| server.healthy = healthy);
             servers[1].weight = weight;
-            let quorum = quorum_at_present(backends.quorum, lost);
+            let quorum = effective_quorum(backends.quorum, lost);
             has_quorum(&Backends { quorum, ..backends.clone() }, &servers)
         };
         assert_eq!([15, 14].map(|weight| has(false, [false, true], weight)), [true, false]);
@@ -293,7 +296,7 @@ mod tests {
     fn sorry_server_takes_over_below_quorum() {
         let backends = backends("quorum: 2, sorry: { address: 192.0.2.99 }");
         let resort = |healthy: bool| {
-            let mut servers = defined(&backends);
+            let mut servers = configured(&backends);
             servers[0].healthy = healthy;
             last_resort(&backends, &servers)
         };
@@ -308,7 +311,7 @@ mod tests {
     fn each_ip_version_has_its_own_last_resort() {
         let weights = |sorry: &str| -> Vec<(u16, u16)> {
             let backends = backends(&format!("quorum: 1{sorry}"));
-            let mut servers = defined(&backends);
+            let mut servers = configured(&backends);
             servers.push(Server {
                 address: ServerAddress::Ip("2001:db8::21".parse().unwrap()),
                 ..servers[0].clone()
@@ -325,10 +328,10 @@ mod tests {
     #[test]
     fn slow_start_ramps_from_one_to_full_weight() {
         let backends = backends("slow_start: 10s");
-        let mut servers = defined(&backends);
-        servers[1].warmth = 0;
+        let mut servers = configured(&backends);
+        servers[1].slow_start_progress = 0;
         assert_eq!(targets(&backends, &servers)[1].weight.v4, 1);
-        servers[1].warmth = WARM / 2;
+        servers[1].slow_start_progress = SLOW_START_COMPLETE / 2;
         assert_eq!(targets(&backends, &servers)[1].weight.v4, 10);
         servers[1].weight = 0;
         assert_eq!(targets(&backends, &servers)[1].weight.v4, 0, "drained");
@@ -338,8 +341,8 @@ mod tests {
     fn feedback_scales_weights_unless_all_are_zero() {
         let backends = backends("quorum: 1");
         let weights = |wants: [u8; 2]| -> Vec<u16> {
-            let mut servers = defined(&backends);
-            servers.iter_mut().zip(wants).for_each(|(server, wants)| server.wants = wants);
+            let mut servers = configured(&backends);
+            servers.iter_mut().zip(wants).for_each(|(server, wants)| server.feedback_percent = wants);
             targets(&backends, &servers).iter().map(|t| t.weight.v4).collect()
         };
         assert_eq!(weights([100, 50]), [10, 10]);

@@ -6,7 +6,7 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use onemac_config::Definition;
+use onemac_config::ClusterConfig;
 use onemac_rules::Forward;
 use serde::{Deserialize, Serialize};
 
@@ -14,14 +14,15 @@ use super::changes::Changes;
 use super::forwards::{self, Hosts, Neighbours};
 use super::pool::{self, Key};
 use super::virtual_services::{self, VirtualService};
-use crate::storage::files::{self, boot};
+use crate::storage::files::{self, boot_id};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Saved {
+pub struct SavedState {
     /// Boot ID. A reboot closes all connections, so it also discards the runtime changes.
     boot: String,
     pub changes: Changes,
-    pub ill: BTreeSet<Key>,
+    #[serde(rename = "ill")]
+    pub unhealthy: BTreeSet<Key>,
     /// Servers that were removed by a reload while they still had connections.
     #[serde(default)]
     pub former: BTreeSet<Key>,
@@ -41,15 +42,20 @@ pub fn remove(run_dir: &Path) {
     let _ = fs::remove_file(path(run_dir));
 }
 
-impl Saved {
-    pub fn new(changes: Changes, ill: BTreeSet<Key>, former: BTreeSet<Key>, neighbours: &Neighbours) -> Self {
+impl SavedState {
+    pub fn new(
+        changes: Changes,
+        unhealthy: BTreeSet<Key>,
+        former: BTreeSet<Key>,
+        neighbours: &Neighbours,
+    ) -> Self {
         let neighbours = neighbours.iter().map(|(address, mac)| (*address, mac.0)).collect();
-        Saved { boot: boot(), changes, ill, former, neighbours, continued: false }
+        SavedState { boot: boot_id(), changes, unhealthy, former, neighbours, continued: false }
     }
 
     /// Reads the file. Returns the empty state if there is no readable file from the current boot.
     pub fn load(run_dir: &Path) -> Self {
-        files::read(&path(run_dir)).filter(|saved: &Saved| saved.boot == boot()).unwrap_or_default()
+        files::read(&path(run_dir)).filter(|saved: &SavedState| saved.boot == boot_id()).unwrap_or_default()
     }
 
     pub fn store(&self, run_dir: &Path) {
@@ -70,26 +76,26 @@ impl Saved {
     fn servers(&self, service: &onemac_config::Service) -> Vec<pool::Server> {
         let mut servers = self.changes.servers_and_former(service, &self.former);
         for server in &mut servers {
-            server.healthy = !self.ill.contains(&server.key(service));
+            server.healthy = !self.unhealthy.contains(&server.key(service));
         }
         servers
     }
 
     /// Returns the initial IPVS virtual services, built from the saved servers.
-    pub fn virtual_services(&self, definition: &Definition) -> Vec<VirtualService> {
-        let of = |service| virtual_services::of(&definition.vips, service, &self.servers(service));
-        definition.services.iter().flat_map(of).collect()
+    pub fn virtual_services(&self, config: &ClusterConfig) -> Vec<VirtualService> {
+        let of = |service| virtual_services::for_service(&config.vips, service, &self.servers(service));
+        config.services.iter().flat_map(of).collect()
     }
 
     /// Returns the initial forwarding rules, which match the previous agent's if nothing has changed since.
-    pub fn forwards(&self, definition: &Definition, hosts: &Hosts, found: Neighbours) -> Vec<Forward> {
+    pub fn forwards(&self, config: &ClusterConfig, hosts: &Hosts, found: Neighbours) -> Vec<Forward> {
         let mut neighbours = self.neighbours();
         neighbours.extend(found);
         let of = |service: &onemac_config::Service| {
             let backends = service.backends.as_ref()?;
             forwards::forward(service, &pool::targets(backends, &self.servers(service)), hosts, &neighbours)
         };
-        definition.services.iter().filter_map(of).collect()
+        config.services.iter().filter_map(of).collect()
     }
 }
 
@@ -101,11 +107,11 @@ mod tests {
     /// A removed server's ID is still stored in the marks of its connections.
     #[test]
     fn removed_server_stays_in_rules_after_restart() {
-        let definition = example::forwarding("method: direct, servers: [{ address: 192.0.2.21 }]");
+        let config = example::forwarding("method: direct, servers: [{ address: 192.0.2.21 }]");
         let former = [("web".to_owned(), "192.0.2.22".to_owned())].into();
-        let saved = Saved::new(Changes::default(), BTreeSet::new(), former, &Neighbours::new());
-        let hosts = Hosts::new(&definition, &definition.hosts[0]);
-        let forwards = saved.forwards(&definition, &hosts, Neighbours::new());
+        let saved = SavedState::new(Changes::default(), BTreeSet::new(), former, &Neighbours::new());
+        let hosts = Hosts::new(&config, &config.hosts[0]);
+        let forwards = saved.forwards(&config, &hosts, Neighbours::new());
         let names: Vec<&str> = forwards[0].servers.iter().map(|server| server.name.as_str()).collect();
         assert_eq!(names, ["192.0.2.21", "192.0.2.22"]);
         assert!(forwards[0].slots4.iter().all(|slot| *slot == 0), "it gets nothing new");

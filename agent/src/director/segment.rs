@@ -11,7 +11,7 @@ use pnet::packet::ipv6::{Ipv6Packet, MutableIpv6Packet};
 use pnet::packet::tcp::{self, MutableTcpPacket, TcpFlags, TcpPacket};
 use socket2::SockFilter;
 
-use crate::kernel::packet_filter::{is, take};
+use crate::kernel::packet_filter::{capture, jump_if_equal};
 
 /// Length of an Ethernet header.
 pub const ETHERNET: usize = 14;
@@ -86,14 +86,14 @@ pub fn is_ipv4(packet: &[u8]) -> bool {
 
 /// A SYN-ACK from a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Accepted {
+pub struct SynAck {
     pub by: SocketAddr,
     /// The acknowledgement number, which is the SYN's sequence number plus one.
     pub acknowledged: u32,
 }
 
 /// Parses an IP packet. Returns `None` if it is not a SYN-ACK.
-pub fn read(packet: &[u8]) -> Option<Accepted> {
+pub fn parse_syn_ack(packet: &[u8]) -> Option<SynAck> {
     let (from, segment): (IpAddr, Vec<u8>) = if is_ipv4(packet) {
         let ip = Ipv4Packet::new(packet)?;
         (ip.get_next_level_protocol() == IpNextHeaderProtocols::Tcp).then_some(())?;
@@ -106,12 +106,12 @@ pub fn read(packet: &[u8]) -> Option<Accepted> {
     let tcp = TcpPacket::new(&segment)?;
     let accepts = TcpFlags::SYN | TcpFlags::ACK;
     (tcp.get_flags() & (accepts | TcpFlags::RST) == accepts).then_some(())?;
-    Some(Accepted { by: SocketAddr::new(from, tcp.get_source()), acknowledged: tcp.get_acknowledgement() })
+    Some(SynAck { by: SocketAddr::new(from, tcp.get_source()), acknowledged: tcp.get_acknowledgement() })
 }
 
-/// Returns a socket filter that passes only the packets that [`read`] can use, since a director's interface carries a
+/// Returns a socket filter that passes only the packets that [`parse_syn_ack`] can use, since a director's interface carries a
 /// lot of other traffic. It works on any type of interface.
-pub fn accepting() -> [SockFilter; 16] {
+pub fn syn_ack_filter() -> [SockFilter; 16] {
     const ACCEPTS: u32 = 0x12;
     // Offsets are relative to the IP header.
     let load = |mode: u32, at: i32| {
@@ -123,26 +123,26 @@ pub fn accepting() -> [SockFilter; 16] {
     [
         load(libc::BPF_ABS, 0),
         and(0xf0),
-        is(0x40, 0, 5),
+        jump_if_equal(0x40, 0, 5),
         load(libc::BPF_ABS, 9),
-        is(libc::IPPROTO_TCP as u32, 0, 9),
+        jump_if_equal(libc::IPPROTO_TCP as u32, 0, 9),
         SockFilter::new(header_length, 0, 0, libc::SKF_NET_OFF as u32),
         load(libc::BPF_IND, 13),
         SockFilter::new((libc::BPF_JMP | libc::BPF_JA) as u16, 0, 0, 4),
-        is(0x60, 0, 5),
+        jump_if_equal(0x60, 0, 5),
         load(libc::BPF_ABS, 6),
-        is(libc::IPPROTO_TCP as u32, 0, 3),
+        jump_if_equal(libc::IPPROTO_TCP as u32, 0, 3),
         load(libc::BPF_ABS, (IPV6 + 13) as i32),
         and(ACCEPTS),
-        is(ACCEPTS, 1, 0),
-        take(0),
-        take(u32::MAX),
+        jump_if_equal(ACCEPTS, 1, 0),
+        capture(0),
+        capture(u32::MAX),
     ]
 }
 
 #[cfg(test)]
 mod tests {
-    use onemac_testkit::damage::{self, Samples};
+    use onemac_testkit::fuzz::{self, Samples};
 
     use super::*;
 
@@ -151,13 +151,13 @@ mod tests {
         for (from, to) in [("192.0.2.11:2000", "192.0.2.53:80"), ("[2001:db8::11]:2000", "[2001:db8::53]:80")]
         {
             let (from, to) = (from.parse().unwrap(), to.parse().unwrap());
-            let said = |flags| read(&Segment { from, to, sequence: 7, flags }.packet().unwrap());
-            assert_eq!(said(TcpFlags::SYN | TcpFlags::ACK), Some(Accepted { by: from, acknowledged: 0 }));
+            let said = |flags| parse_syn_ack(&Segment { from, to, sequence: 7, flags }.packet().unwrap());
+            assert_eq!(said(TcpFlags::SYN | TcpFlags::ACK), Some(SynAck { by: from, acknowledged: 0 }));
             assert_eq!(said(TcpFlags::SYN), None);
             assert_eq!(said(TcpFlags::RST | TcpFlags::ACK), None);
             let packet =
                 Segment { from, to, sequence: 7, flags: TcpFlags::SYN | TcpFlags::ACK }.packet().unwrap();
-            assert!((0..packet.len()).all(|cut| read(&packet[..cut]).is_none()));
+            assert!((0..packet.len()).all(|cut| parse_syn_ack(&packet[..cut]).is_none()));
         }
         let (from, to) = ("192.0.2.11:2000".parse().unwrap(), "[2001:db8::53]:80".parse().unwrap());
         assert!(Segment { from, to, sequence: 7, flags: TcpFlags::SYN }.packet().is_none());
@@ -172,8 +172,8 @@ mod tests {
                 Segment { from: from.parse().unwrap(), to: to.parse().unwrap(), sequence: 7, flags };
             segment.packet().unwrap()
         };
-        damage::hand("answers of real servers", &Samples::of(ends.map(packet)), |packet| {
-            let _ = read(packet);
+        fuzz::fuzz_bytes("answers of real servers", &Samples::new(ends.map(packet)), |packet| {
+            let _ = parse_syn_ack(packet);
         });
     }
 }

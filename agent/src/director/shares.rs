@@ -11,9 +11,9 @@ use crate::control::messages::{Backend, ClusterShare, Traffic};
 
 /// Interval at which each director reports its counts, and how long a report remains valid.
 pub const INTERVAL: Duration = Duration::from_secs(2);
-const COUNTS: Duration = Duration::from_secs(15);
+const REPORT_TTL: Duration = Duration::from_secs(15);
 /// Maximum number of servers per message. Each takes up to about 150 bytes.
-const IN_MESSAGE: usize = 200;
+const MAX_PER_MESSAGE: usize = 200;
 
 /// Statistics of one real server as seen by one director.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ fn traffic([connections, packets_in, bytes_in, packets_out, bytes_out]: Numbers)
 }
 
 /// Returns this director's statistics for the other directors, split into message-sized chunks.
-pub fn own(told: &BTreeMap<String, Servers>) -> Vec<Vec<Share>> {
+pub fn local_shares(told: &BTreeMap<String, Servers>) -> Vec<Vec<Share>> {
     let share = |(service, backend): (&String, &Backend)| Share {
         service: service.clone(),
         address: backend.address.clone(),
@@ -50,19 +50,19 @@ pub fn own(told: &BTreeMap<String, Servers>) -> Vec<Vec<Share>> {
     let servers =
         told.iter().flat_map(|(service, of)| of.listed.iter().map(move |backend| (service, backend)));
     let all: Vec<Share> = servers.map(share).collect();
-    all.chunks(IN_MESSAGE).map(<[Share]>::to_vec).collect()
+    all.chunks(MAX_PER_MESSAGE).map(<[Share]>::to_vec).collect()
 }
 
 /// Key consisting of a director, a service, and the address and port of a real server.
-type Of = (String, String, String, Option<u16>);
+type ShareKey = (String, String, String, Option<u16>);
 
 /// Statistics reported by the other directors.
 #[derive(Debug, Default)]
-pub struct Others(BTreeMap<Of, (Time, Share)>);
+pub struct PeerShares(BTreeMap<ShareKey, (Time, Share)>);
 
-impl Others {
-    pub fn heard(&mut self, now: Time, from: &str, shares: Vec<Share>) {
-        self.0.retain(|_, (at, _)| now.since(*at) < COUNTS);
+impl PeerShares {
+    pub fn record(&mut self, now: Time, from: &str, shares: Vec<Share>) {
+        self.0.retain(|_, (at, _)| now.since(*at) < REPORT_TTL);
         for share in shares {
             let key = (from.to_owned(), share.service.clone(), share.address.clone(), share.port);
             self.0.insert(key, (now, share));
@@ -70,9 +70,10 @@ impl Others {
     }
 
     /// Returns the hosts among `hosts` that have not reported recently.
-    pub fn silent<'a>(&self, now: Time, hosts: impl Iterator<Item = &'a str>) -> Vec<String> {
-        let told =
-            |host: &str| self.0.iter().any(|((from, ..), (at, _))| from == host && now.since(*at) < COUNTS);
+    pub fn missing_hosts<'a>(&self, now: Time, hosts: impl Iterator<Item = &'a str>) -> Vec<String> {
+        let told = |host: &str| {
+            self.0.iter().any(|((from, ..), (at, _))| from == host && now.since(*at) < REPORT_TTL)
+        };
         hosts.filter(|host| !told(host)).map(str::to_owned).collect()
     }
 
@@ -84,7 +85,7 @@ impl Others {
         let of_hosts = self
             .0
             .iter()
-            .filter(|((from, ..), (at, _))| hosts.contains(&from.as_str()) && now.since(*at) < COUNTS);
+            .filter(|((from, ..), (at, _))| hosts.contains(&from.as_str()) && now.since(*at) < REPORT_TTL);
         let others = of_hosts.map(|(_, (_, share))| share).filter(is_it);
         let mut sum =
             ClusterShare { connections: own.connections, traffic: own.traffic, per_second: own.per_second };
@@ -112,10 +113,10 @@ mod tests {
             ..Backend::default()
         };
         let servers = Servers { listed: vec![backend(3, 100)], ..Servers::default() };
-        let (mut others, start) = (Others::default(), Time::default());
+        let (mut others, start) = (PeerShares::default(), Time::default());
         for host in ["b", "c"] {
-            for message in own(&[("web".to_owned(), servers.clone())].into()) {
-                others.heard(start, host, message);
+            for message in local_shares(&[("web".to_owned(), servers.clone())].into()) {
+                others.record(start, host, message);
             }
         }
         let sum = |now, hosts: &[&str]| {
@@ -128,7 +129,7 @@ mod tests {
             (Some(4), Some(105)),
             "b is gone, and its connections went on to others"
         );
-        assert_eq!(sum(start + COUNTS, &["b", "c"]), (Some(1), Some(5)));
-        assert_eq!(others.silent(start, ["b", "d"].into_iter()), ["d"]);
+        assert_eq!(sum(start + REPORT_TTL, &["b", "c"]), (Some(1), Some(5)));
+        assert_eq!(others.missing_hosts(start, ["b", "d"].into_iter()), ["d"]);
     }
 }

@@ -12,7 +12,7 @@ use onemac_ipvs::Ipvs;
 use onemac_ipvs::table::{SyncDaemon, SyncRole};
 use serde::{Deserialize, Serialize};
 
-use crate::storage::kernel_objects::Remembered;
+use crate::storage::kernel_objects::Persisted;
 use crate::util::error::{Failure, Result};
 
 /// The sync threshold consists of two numbers. By default a connection is synchronised at its third packet and then at
@@ -23,7 +23,7 @@ const WHEN_ESTABLISHED: &str = "0 0";
 
 /// The daemons that this agent has started, and the sysctl that it has changed.
 #[derive(Default, Serialize, Deserialize)]
-struct Own {
+struct OwnedState {
     /// Interface and sync ID of the daemons.
     daemons: Option<(String, u8)>,
     /// Index of the interface. A recreated interface gets a new index, while the daemons stay bound to the old one.
@@ -33,7 +33,7 @@ struct Own {
     threshold: Option<String>,
 }
 
-pub struct Synchronisation(Remembered<Own>);
+pub struct Synchronisation(Persisted<OwnedState>);
 
 /// Returns the master and backup daemons. Every director runs both, because it both sends and receives connections.
 pub fn daemons(ConnectionSync { interface, id }: &ConnectionSync) -> [SyncDaemon; 2] {
@@ -43,7 +43,7 @@ pub fn daemons(ConnectionSync { interface, id }: &ConnectionSync) -> [SyncDaemon
 
 impl Synchronisation {
     pub fn load(dir: &Path) -> Result<Self> {
-        Remembered::load(dir, "synchronisation.json").map(Self)
+        Persisted::load(dir, "synchronisation.json").map(Self)
     }
 
     /// Returns whether this agent has neither started a daemon nor changed the sysctl.
@@ -52,7 +52,7 @@ impl Synchronisation {
     }
 
     /// Starts the wanted daemons and stops any others that this agent started. Returns a description of each action.
-    pub fn follow(&mut self, ipvs: &mut Ipvs, wanted: Option<&ConnectionSync>) -> Result<Vec<String>> {
+    pub fn reconcile(&mut self, ipvs: &mut Ipvs, wanted: Option<&ConnectionSync>) -> Result<Vec<String>> {
         let wanted_is = |(interface, id): &(String, u8)| {
             wanted.is_some_and(|wanted| wanted.interface == *interface && wanted.id == *id)
         };
@@ -71,7 +71,7 @@ impl Synchronisation {
             return Err(failed!(
                 "an IPVS sync daemon that onemac did not start is already running; stop it with `{}` and disable whatever \
                  starts it (keepalived's `lvs_sync_daemon` or ipvsadm.service)",
-                stopping(daemon)
+                stop_command(daemon)
             ));
         }
         let index_is_known = self.0.value.index.is_some() || index.is_none();
@@ -83,11 +83,11 @@ impl Synchronisation {
             ipvs.start_sync_daemon(daemon).map_err(Failure::failed)?;
             told.push(daemon.to_string());
         }
-        self.tell_early()?;
+        self.sync_when_established()?;
         Ok(told)
     }
 
-    fn tell_early(&mut self) -> Result<()> {
+    fn sync_when_established(&mut self) -> Result<()> {
         let now = read_threshold()?;
         if now == WHEN_ESTABLISHED {
             return Ok(());
@@ -106,7 +106,7 @@ impl Synchronisation {
             let running = ipvs.sync_daemons().map_err(Failure::failed)?;
             for daemon in daemons(&ConnectionSync { interface, id }).iter().filter(|d| running.contains(d)) {
                 ipvs.stop_sync_daemon(daemon).map_err(Failure::failed)?;
-                told.push(stopping(daemon));
+                told.push(stop_command(daemon));
             }
         }
         if let Some(was) = self.0.value.threshold.take()
@@ -119,7 +119,7 @@ impl Synchronisation {
     }
 }
 
-fn stopping(daemon: &SyncDaemon) -> String {
+fn stop_command(daemon: &SyncDaemon) -> String {
     format!("ipvsadm --stop-daemon {}", daemon.role)
 }
 

@@ -12,7 +12,7 @@ use onemac_ipvs::Ipvs;
 use onemac_ipvs::table::Timeouts;
 use serde::{Deserialize, Serialize};
 
-use crate::storage::kernel_objects::Remembered;
+use crate::storage::kernel_objects::Persisted;
 use crate::util::error::{Failure, Result};
 
 /// Timeouts before and after this agent's change.
@@ -22,29 +22,29 @@ struct Change {
     to: Timeouts,
 }
 
-pub struct Kept(Remembered<Option<Change>>);
+pub struct ManagedTimeouts(Persisted<Option<Change>>);
 
 /// Converts the configured timeouts. A value of 0 leaves that timeout unchanged.
-pub fn named(of: &IpvsTimeouts) -> Timeouts {
+pub fn from_config(of: &IpvsTimeouts) -> Timeouts {
     let seconds = |timeout: Option<Duration>| {
         timeout.map_or(0, |timeout| u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX))
     };
     Timeouts { tcp: seconds(of.tcp), tcp_fin: seconds(of.tcpfin), udp: seconds(of.udp) }
 }
 
-impl Kept {
+impl ManagedTimeouts {
     pub fn load(dir: &Path) -> Result<Self> {
-        Remembered::load(dir, "timeouts.json").map(Self)
+        Persisted::load(dir, "timeouts.json").map(Self)
     }
 
     /// Returns whether the agent has left all timeouts unchanged.
-    pub fn is_off(&self) -> bool {
+    pub fn is_unchanged(&self) -> bool {
         self.0.value.is_none()
     }
 
     /// Sets the configured timeouts and restores the others. Returns a description of the change, if any. `shared` is
     /// true if other software also has virtual services on this host.
-    pub fn follow(
+    pub fn reconcile(
         &mut self,
         ipvs: &mut Ipvs,
         wanted: Option<&IpvsTimeouts>,
@@ -53,7 +53,7 @@ impl Kept {
         let Some(wanted) = wanted else { return self.restore(ipvs) };
         let now = ipvs.timeouts().map_err(Failure::failed)?;
         let from = self.0.value.map_or(now, |change| change.from);
-        let to = over(from, named(wanted));
+        let to = overlay(from, from_config(wanted));
         if now == to {
             return Ok(None);
         }
@@ -83,7 +83,7 @@ impl Kept {
 }
 
 /// Overlays the configured timeouts on `from`, leaving the unset ones unchanged.
-fn over(from: Timeouts, named: Timeouts) -> Timeouts {
+fn overlay(from: Timeouts, named: Timeouts) -> Timeouts {
     let one = |from, named| if named == 0 { from } else { named };
     Timeouts {
         tcp: one(from.tcp, named.tcp),
@@ -100,6 +100,6 @@ mod tests {
     fn unset_timeouts_are_unchanged() {
         let wanted = IpvsTimeouts { tcp: Some(Duration::from_secs(7200)), ..IpvsTimeouts::default() };
         let from = Timeouts { tcp: 900, tcp_fin: 120, udp: 300 };
-        assert_eq!(over(from, named(&wanted)), Timeouts { tcp: 7200, ..from });
+        assert_eq!(overlay(from, from_config(&wanted)), Timeouts { tcp: 7200, ..from });
     }
 }

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use onemac_config::{
-    Backends, Definition, Engine, Flag, Keyword, Method, Netmask, PortRange, Protocol, Service, Tunnel,
+    Backends, ClusterConfig, Engine, Flag, Keyword, Method, Netmask, PortRange, Protocol, Service, Tunnel,
 };
 use onemac_ipvs::difference;
-use onemac_ipvs::table::{self, Destination, Flags, Key, Present, Usage};
+use onemac_ipvs::table::{self, Destination, Flags, Key, ServiceState, Usage};
 use serde::{Serialize, Serializer};
 use serde_json::json;
 
@@ -24,16 +24,16 @@ pub struct VirtualService {
     /// Flags as written in the configuration.
     flags: Vec<Flag>,
     /// The packets that get the firewall mark, if the service uses one.
-    pub marked: Vec<Marked>,
+    pub marked: Vec<MarkMatch>,
     /// Servers that keep their persistent clients even without a weight, by address and port.
     keeping: BTreeSet<(IpAddr, u16)>,
     /// Servers that are down, so that their connections are lost.
-    gone: BTreeSet<(IpAddr, u16)>,
+    down: BTreeSet<(IpAddr, u16)>,
 }
 
 /// Matches packets to a port range of a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Marked {
+pub struct MarkMatch {
     pub address: IpAddr,
     pub protocol: table::Protocol,
     pub ports: PortRange,
@@ -47,7 +47,7 @@ impl VirtualService {
 
     /// Returns the entry to install next, given the kernel's current entry. Clears the usage counts in `present` for
     /// servers whose connections are lost.
-    pub fn next_entry(&self, present: Option<&mut Present>) -> table::Service {
+    pub fn next_entry(&self, present: Option<&mut ServiceState>) -> table::Service {
         let mut entry = self.entry.clone();
         if self.is_hashed() {
             // Without the fallback flag, the kernel rejects clients that hash to a server with weight 0. Servers are
@@ -63,14 +63,14 @@ impl VirtualService {
         } else if entry
             .destinations
             .iter()
-            .any(|server| server.weight > 0 && !self.gone.contains(&server.key()))
+            .any(|server| server.weight > 0 && !self.down.contains(&server.key()))
         {
             // Removing a server from the table makes the kernel drop its connections, so each client's next segment
             // gets a reset.
-            entry.destinations.retain(|server| !self.gone.contains(&server.key()));
+            entry.destinations.retain(|server| !self.down.contains(&server.key()));
             let there = present.into_iter().flat_map(|it| it.service.destinations.iter().zip(&mut it.usage));
             there
-                .filter(|(server, _)| self.gone.contains(&server.key()))
+                .filter(|(server, _)| self.down.contains(&server.key()))
                 .for_each(|(_, it)| *it = Usage::default());
         }
         entry
@@ -78,7 +78,7 @@ impl VirtualService {
 
     /// Returns whether persistence is keeping clients on a server that should lose them, meaning one that is unhealthy
     /// or removed rather than drained.
-    pub fn has_stranded_clients(&self, present: &Present) -> bool {
+    pub fn has_stranded_clients(&self, present: &ServiceState) -> bool {
         let keeps = |server: &Destination| self.takes_clients(server) || self.keeping.contains(&server.key());
         let mut there = present.service.destinations.iter().zip(&present.usage);
         there.any(|(server, usage)| usage.persistent > 0 && !keeps(server))
@@ -90,9 +90,9 @@ impl VirtualService {
 }
 
 /// Returns the virtual services of a configuration, assuming that all servers are healthy.
-pub fn defined(definition: &Definition) -> Vec<VirtualService> {
-    let servers = |service: &Service| service.backends.as_ref().map(pool::defined).unwrap_or_default();
-    definition.services.iter().flat_map(|service| of(&definition.vips, service, &servers(service))).collect()
+pub fn from_config(config: &ClusterConfig) -> Vec<VirtualService> {
+    let servers = |service: &Service| service.backends.as_ref().map(pool::configured).unwrap_or_default();
+    config.services.iter().flat_map(|service| for_service(&config.vips, service, &servers(service))).collect()
 }
 
 /// Returns the ipvsadm commands that create this table from scratch.
@@ -104,8 +104,8 @@ pub fn commands(wanted: &[VirtualService]) -> Vec<String> {
 
 /// Returns the virtual services for a service with these servers, if it is forwarded by IPVS. `vips` holds all of the
 /// cluster's VIPs.
-pub fn of(vips: &[IpAddr], service: &Service, servers: &[Server]) -> Vec<VirtualService> {
-    let by_ipvs = service.backends.as_ref().filter(|backends| backends.forwarded_by() == Engine::Ipvs);
+pub fn for_service(vips: &[IpAddr], service: &Service, servers: &[Server]) -> Vec<VirtualService> {
+    let by_ipvs = service.backends.as_ref().filter(|backends| backends.effective_engine() == Engine::Ipvs);
     let Some(backends) = by_ipvs else { return Vec::new() };
     let vips = if service.vips.is_empty() { vips } else { &service.vips };
     let targets = pool::targets(backends, servers);
@@ -122,7 +122,7 @@ pub fn of(vips: &[IpAddr], service: &Service, servers: &[Server]) -> Vec<Virtual
         flags: backends.flags.clone(),
         marked: if backends.fwmark.is_some() { marked(vips, service, key.is_ipv6()) } else { Vec::new() },
         keeping: those(key, |target| target.keeps_clients),
-        gone: those(key, |target| target.gone),
+        down: those(key, |target| target.down),
     };
     if let Some(mark) = backends.fwmark {
         let families = [false, true].into_iter().filter(|v6| vips.iter().any(|vip| vip.is_ipv6() == *v6));
@@ -163,7 +163,7 @@ fn entry(key: Key, backends: &Backends, targets: &[Target]) -> table::Service {
             (_, false) => 32,
             (_, true) => 128,
         },
-        destinations: once(targets.iter().filter_map(|target| destination(target, key, backends))),
+        destinations: deduplicate(targets.iter().filter_map(|target| destination(target, key, backends))),
     }
 }
 
@@ -177,7 +177,7 @@ fn transport(protocol: &Protocol) -> table::Protocol {
 /// Removes duplicate destinations, keeping the one with the higher weight. To the kernel, a server with the service's
 /// port is the same as one without a port. Such duplicates can come from a server that a reload has removed or that an
 /// operator has added.
-fn once(destinations: impl Iterator<Item = Destination>) -> Vec<Destination> {
+fn deduplicate(destinations: impl Iterator<Item = Destination>) -> Vec<Destination> {
     let mut all: Vec<Destination> = Vec::new();
     for next in destinations {
         match all.iter_mut().find(|known| known.key() == next.key()) {
@@ -190,11 +190,11 @@ fn once(destinations: impl Iterator<Item = Destination>) -> Vec<Destination> {
 }
 
 /// Returns the packets that get a service's firewall mark. The list is empty for a service without ports.
-fn marked(vips: &[IpAddr], service: &Service, ipv6: bool) -> Vec<Marked> {
+fn marked(vips: &[IpAddr], service: &Service, ipv6: bool) -> Vec<MarkMatch> {
     let mut all = Vec::new();
     for &address in vips.iter().filter(|vip| vip.is_ipv6() == ipv6) {
         for protocol in service.protocols.iter().map(transport) {
-            all.extend(service.ports.iter().map(|&ports| Marked { address, protocol, ports }));
+            all.extend(service.ports.iter().map(|&ports| MarkMatch { address, protocol, ports }));
         }
     }
     all
@@ -270,7 +270,7 @@ mod tests {
     use crate::director::example;
 
     fn services(backends: &str) -> serde_json::Value {
-        json!(defined(&example::definition(&format!(
+        json!(from_config(&example::config(&format!(
             "ports: [80, 443], backends: {{ engine: ipvs, {backends} }}"
         ))))
     }
@@ -302,9 +302,9 @@ mod tests {
     #[test]
     fn deduplicates_server_with_and_without_port() {
         let service = example::web("method: nat, engine: ipvs, servers: [{ address: 10.0.0.1, weight: 3 }]");
-        let mut servers = pool::defined(service.backends.as_ref().unwrap());
+        let mut servers = pool::configured(service.backends.as_ref().unwrap());
         servers.insert(0, Server::removed(servers[0].address, Some(80)));
-        let found = of(&[[192, 0, 2, 25].into()], &service, &servers);
+        let found = for_service(&[[192, 0, 2, 25].into()], &service, &servers);
         let weights: Vec<u32> = found[0].entry.destinations.iter().map(|server| server.weight).collect();
         assert_eq!(weights, [3]);
     }
@@ -328,18 +328,19 @@ mod tests {
 
     /// Returns a virtual service after `change` has been applied to its two servers, and the kernel's previous entry,
     /// in which both servers have clients.
-    fn changed(scheduler: &str, change: fn(&mut [Server])) -> (VirtualService, Present) {
+    fn changed(scheduler: &str, change: fn(&mut [Server])) -> (VirtualService, ServiceState) {
         let servers = "servers: [{ address: 10.0.0.1 }, { address: 10.0.0.2 }]";
         let service = example::web(&format!("method: nat, engine: ipvs, scheduler: {scheduler}, {servers}"));
-        let mut servers = pool::defined(service.backends.as_ref().unwrap());
-        let one = |servers: &[Server]| of(&[[192, 0, 2, 25].into()], &service, servers).remove(0);
+        let mut servers = pool::configured(service.backends.as_ref().unwrap());
+        let one = |servers: &[Server]| for_service(&[[192, 0, 2, 25].into()], &service, servers).remove(0);
         let usage = vec![Usage { active: 1, persistent: 1, ..Usage::default() }; 2];
-        let present = Present { service: one(&servers).entry, traffic: table::Traffic::default(), usage };
+        let present =
+            ServiceState { service: one(&servers).entry, traffic: table::Traffic::default(), usage };
         change(&mut servers);
         (one(&servers), present)
     }
 
-    fn changes((wanted, mut present): (VirtualService, Present)) -> Vec<String> {
+    fn changes((wanted, mut present): (VirtualService, ServiceState)) -> Vec<String> {
         let next = wanted.next_entry(Some(&mut present));
         let changes = difference(&[present], &[next], &[wanted.entry.key].into()).unwrap();
         changes.iter().map(|change| change.to_string().replace(" -t 192.0.2.25:80", "")).collect()
@@ -347,11 +348,11 @@ mod tests {
 
     #[test]
     fn failed_server_is_removed_unless_scheduler_hashes() {
-        let dies = |servers: &mut [Server]| (servers[0].healthy, servers[0].gone) = (false, true);
+        let dies = |servers: &mut [Server]| (servers[0].healthy, servers[0].down) = (false, true);
         let no_weight = "ipvsadm -e -r 10.0.0.1:80 -m -w 0";
         assert_eq!(changes(changed("wlc", |servers| servers[0].healthy = false)), [no_weight]);
         assert_eq!(changes(changed("wlc", dies)), ["ipvsadm -d -r 10.0.0.1:80"]);
-        assert!(changes(changed("wlc", |servers| servers.iter_mut().for_each(|s| s.gone = true))).is_empty());
+        assert!(changes(changed("wlc", |servers| servers.iter_mut().for_each(|s| s.down = true))).is_empty());
         assert_eq!(changes(changed("mh", dies)), ["ipvsadm -E -s mh -b mh-fallback", no_weight]);
         assert_eq!(changes(changed("sh", dies)), ["ipvsadm -E -s sh -b sh-fallback", no_weight]);
         assert!(changes(changed("mh", |_| ())).is_empty());

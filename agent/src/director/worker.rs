@@ -11,20 +11,20 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use onemac_checks::{Outcome, Runner};
-use onemac_config::{Definition, Service};
+use onemac_config::{ClusterConfig, Service};
 use onemac_core::time::Time;
 use onemac_rules::{Forward, MacAddr};
 use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel};
 
-use super::astray::{Astray, Reported, Slots};
-use super::connections::Counted;
+use super::connections::ConnectionCounts;
 use super::ipvs::{self, Table};
-use super::judge::{Judge, Judgement};
-use super::neighbours::{Watch, Watched};
-use super::pool::{self, Key, check_of};
-use super::saved::Saved;
+use super::neighbours::{NeighbourMonitor, WatchedServers};
+use super::pinned::{PinnedConnections, ReportSchedule, Slots};
+use super::pool::{self, Key, health_check_for};
+use super::saved::SavedState;
+use super::selector::{Selection, Selector};
 use super::updates::{HealthChange, Instruction, Update};
-use super::{as_client, changes, connections, forwards};
+use super::{changes, client_probe, connections, forwards};
 use crate::config::setup;
 use crate::util::clock;
 use crate::util::error::Result;
@@ -34,31 +34,31 @@ use crate::util::random;
 const TICK: Duration = Duration::from_millis(200);
 /// Pause between two evaluations of the servers, as a multiple of the time that one takes, and the minimum below which
 /// the pause is skipped.
-const JUDGE_PAUSE: u32 = 8;
+const EVALUATION_PAUSE: u32 = 8;
 const REST_MIN: Duration = Duration::from_millis(5);
 /// Interval between MAC address lookups once all are known, and interval between connection counts.
-const LOOK: Duration = Duration::from_secs(1);
+const NEIGHBOUR_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const COUNT: Duration = Duration::from_secs(2);
 /// Pause after counting connections, as a multiple of the CPU time that it took. The second value applies if servers
 /// have changed since the last count.
 const COUNT_PAUSE: u32 = 20;
 const COUNT_PAUSE_URGENT: u32 = 2;
 /// How long connections that predate a slot change are assumed to last.
-const CONNECTIONS_LAST: Duration = Duration::from_secs(3600);
+const MAX_CONNECTION_AGE: Duration = Duration::from_secs(3600);
 /// Capacity of the update channel, which the event loop reads on its next iteration.
 const UPDATES: usize = 64;
 
 struct Worker {
     run_dir: PathBuf,
-    device: String,
+    interface: String,
     /// The MAC address of the servers' gateway.
     gateway: Option<MacAddr>,
-    judge: Judge,
+    selector: Selector,
     /// Result of the last evaluation.
-    judged: Judgement,
+    selection: Selection,
     /// Health changes that have not been reported yet.
     health_changes: Vec<HealthChange>,
-    watch: Watch,
+    watch: NeighbourMonitor,
     runner: Runner,
     /// The forwarding state last sent to the rules.
     forwarded: Vec<Forward>,
@@ -66,24 +66,24 @@ struct Worker {
     /// Time of each service's last slot change, if it was recent.
     slots_changed: BTreeMap<String, Time>,
     /// Schedule of the pinned connection reports sent to other directors, and the reports still to be sent.
-    astray: Reported,
-    to_tell: Vec<Astray>,
-    saved: Option<Saved>,
-    tell: Box<dyn Fn(Vec<Forward>) + Send>,
+    pinned_reports: ReportSchedule,
+    outbox: Vec<PinnedConnections>,
+    saved: Option<SavedState>,
+    update_rules: Box<dyn Fn(Vec<Forward>) + Send>,
     table: Table,
     /// Global IPVS settings from the configuration.
-    general: ipvs::General,
+    general: ipvs::GlobalSettings,
     /// The most recently requested state of the IPVS table.
-    wanted: ipvs::Wanted,
+    wanted: ipvs::DesiredState,
 }
 
 /// Starts the worker thread. `forwarded` is the initial forwarding state of the rules, and `tell` is called to update
 /// it.
 pub fn start(
     run_dir: PathBuf,
-    saved: Saved,
+    saved: SavedState,
     forwarded: Vec<Forward>,
-    tell: Box<dyn Fn(Vec<Forward>) + Send>,
+    update_rules: Box<dyn Fn(Vec<Forward>) + Send>,
     table: Table,
 ) -> Result<(UnboundedSender<Instruction>, Receiver<Update>)> {
     let runtime = crate::util::runtime::runtime()?;
@@ -92,32 +92,32 @@ pub fn start(
         .map_err(cannot!("start the real server health checks"))?;
     let watch = {
         let _inside = runtime.enter();
-        Watch::open(saved.neighbours())?
+        NeighbourMonitor::open(saved.neighbours())?
     };
     let worker = Worker {
         run_dir,
-        device: String::new(),
+        interface: String::new(),
         gateway: None,
-        judge: Judge::new(&saved, clock::now()),
-        judged: Judgement::default(),
+        selector: Selector::new(&saved, clock::now()),
+        selection: Selection::default(),
         health_changes: Vec::new(),
         watch,
         runner,
         forwarded,
         seed: 0,
         slots_changed: BTreeMap::new(),
-        astray: Reported::default(),
-        to_tell: Vec::new(),
+        pinned_reports: ReportSchedule::default(),
+        outbox: Vec::new(),
         saved: None,
-        tell,
+        update_rules,
         table,
-        general: ipvs::General::default(),
-        wanted: ipvs::Wanted::default(),
+        general: ipvs::GlobalSettings::default(),
+        wanted: ipvs::DesiredState::default(),
     };
     let (instructions, ordered) = unbounded_channel();
     let (updates, told) = channel(UPDATES);
     let serve = move || {
-        if let Err(error) = onemac_checks::take_ordinary_priority() {
+        if let Err(error) = onemac_checks::drop_realtime_priority() {
             tracing::warn!("cannot lower the priority of the real server monitoring thread: {error}");
         }
         runtime.block_on(worker.serve(ordered, outcomes, updates));
@@ -138,7 +138,7 @@ impl Worker {
         let mut counted = Some((Time::default(), Duration::ZERO));
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (counts, mut found) = unbounded_channel::<(Counted, Time, Duration)>();
+        let (counts, mut found) = unbounded_channel::<(ConnectionCounts, Time, Duration)>();
         let (mut last, mut counts_at_once) = (None, false);
         let (tests, mut tested) = unbounded_channel::<Vec<(Key, bool)>>();
         let (mut asked, mut rests_until) = (Time::default(), Time::default());
@@ -147,8 +147,8 @@ impl Worker {
                 instruction = instructions.recv() => match instruction {
                     Some(instruction) => {
                         // Changing the servers affects the future slots, even if the current ones stay the same.
-                        counts_at_once |= !matches!(instruction, Instruction::Astray(_));
-                        self.follow_instruction(instruction);
+                        counts_at_once |= !matches!(instruction, Instruction::Pinned(_));
+                        self.handle_instruction(instruction);
                         looked = Time::default();
                     }
                     None => return,
@@ -161,43 +161,45 @@ impl Worker {
                             tokio::time::sleep(rest).await;
                         }
                         let others = std::iter::from_fn(|| outcomes.try_recv().ok());
-                        [outcome].into_iter().chain(others).for_each(|outcome| self.judge.take(outcome));
+                        [outcome].into_iter().chain(others).for_each(|outcome| self.selector.record_check(outcome));
                     }
                     None => return tracing::error!("the health check thread exited; real servers are no longer being checked"),
                 },
                 Some((found, at, worked)) = found.recv() => {
-                    self.judge.meters.take(at, &found.traffic);
+                    self.selector.meters.update(at, &found.traffic);
                     self.table.warn_of_full_maps(found.full_percent);
-                    self.to_tell.extend(self.astray.messages(clock::now(), found.astray));
-                    (self.judge.connections, counted) = (found.living, Some((clock::now(), worked)));
+                    self.outbox.extend(self.pinned_reports.messages(clock::now(), found.pinned));
+                    (self.selector.connections, counted) = (found.live, Some((clock::now(), worked)));
                 }
                 Some(answers) = tested.recv() => {
-                    self.judge.take_answers(&answers, clock::now());
+                    self.selector.record_probe_results(&answers, clock::now());
                     asked = clock::now();
                 }
                 _ = tick.tick() => {}
             }
             let now = clock::now();
-            let direct = self.judge.on_segment();
-            if now >= looked + LOOK || !direct.is_subset(&self.watch.heard.answering) {
-                let ill = self.judged.ill_servers.iter();
-                let ill = ill.filter_map(|(_, server)| pool::ip(changes::parse(server)?.0));
-                let all = self.judge.addresses().union(&direct).copied().collect();
-                let watched = Watched { direct, all, ill: ill.collect() };
-                self.watch.look(now, &self.device, &watched).await;
+            let direct = self.selector.on_segment();
+            if now >= looked + NEIGHBOUR_REFRESH_INTERVAL
+                || !direct.is_subset(&self.watch.reachability.responding)
+            {
+                let unhealthy = self.selection.unhealthy_servers.iter();
+                let unhealthy = unhealthy.filter_map(|(_, server)| pool::ip(changes::parse(server)?.0));
+                let all = self.selector.addresses().union(&direct).copied().collect();
+                let watched = WatchedServers { direct, all, unhealthy: unhealthy.collect() };
+                self.watch.refresh(now, &self.interface, &watched).await;
                 looked = now;
             }
-            if now >= asked + as_client::INTERVAL {
+            if now >= asked + client_probe::INTERVAL {
                 // Do not probe again until the results have arrived.
                 asked = now + Duration::from_secs(3600);
-                self.ask_as_client(tests.clone()).await;
+                self.send_client_probes(tests.clone()).await;
             }
             // Count immediately if a server has become unhealthy or slots have changed. Neither the clients connecting
             // to that server nor the directors that would take over from this one should have to wait for the next
             // regular count.
             let began = clock::now();
             counts_at_once |= self.decide(now);
-            rests_until = clock::now() + (clock::now().since(began) * JUDGE_PAUSE).min(TICK);
+            rests_until = clock::now() + (clock::now().since(began) * EVALUATION_PAUSE).min(TICK);
             let pause = |worked: Duration| match counts_at_once {
                 // Skip the pause if counting is cheap, because even a short pause would last until the next tick.
                 true if worked * COUNT_PAUSE <= COUNT => Duration::ZERO,
@@ -205,24 +207,24 @@ impl Worker {
                 false => COUNT.max(worked * COUNT_PAUSE),
             };
             if counted.is_some_and(|(at, worked)| now >= at + pause(worked))
-                && !self.judge.services.is_empty()
+                && !self.selector.services.is_empty()
             {
                 (counts_at_once, counted) = (false, None);
                 self.count(counts.clone());
             }
             // Do not touch the table until the first configuration has arrived.
-            if !self.device.is_empty() && (self.reach().await || now >= followed + COUNT) {
-                self.table.follow(&self.wanted);
+            if !self.interface.is_empty() && (self.update_desired_ipvs().await || now >= followed + COUNT) {
+                self.table.reconcile(&self.wanted);
                 followed = now;
             }
-            let told = (&self.judged.servers, &self.judged.ill);
-            let is_new = last.as_ref().is_none_or(|(servers, ill)| told != (servers, ill));
-            if is_new || !self.health_changes.is_empty() || !self.to_tell.is_empty() {
+            let told = (&self.selection.servers, &self.selection.unhealthy);
+            let is_new = last.as_ref().is_none_or(|(servers, unhealthy)| told != (servers, unhealthy));
+            if is_new || !self.health_changes.is_empty() || !self.outbox.is_empty() {
                 let Ok(place) = updates.try_reserve() else { continue };
-                let (servers, ill) = (told.0.clone(), told.1.clone());
-                last = Some((servers.clone(), ill.clone()));
-                let (health_changes, astray) = (take(&mut self.health_changes), take(&mut self.to_tell));
-                place.send(Update { servers, ill, health_changes, astray });
+                let (servers, unhealthy) = (told.0.clone(), told.1.clone());
+                last = Some((servers.clone(), unhealthy.clone()));
+                let (health_changes, pinned) = (take(&mut self.health_changes), take(&mut self.outbox));
+                place.send(Update { servers, unhealthy, health_changes, pinned });
             }
         }
     }
@@ -230,21 +232,22 @@ impl Worker {
     /// Evaluates the servers and updates the rules. Returns whether a server has become unhealthy or any slots have
     /// changed.
     fn decide(&mut self, now: Time) -> bool {
-        let judged = self.judge.judge(&self.watch.heard, now);
-        let mut is_urgent = judged.ill_servers.difference(&self.judged.ill_servers).next().is_some();
-        self.judged = judged;
-        self.health_changes.append(&mut self.judged.health_changes);
-        self.slots_changed.retain(|_, at| now.since(*at) < CONNECTIONS_LAST);
-        if self.judged.forwards != self.forwarded {
-            (self.tell)(self.judged.forwards.clone());
-            let changed = forwards::with_other_slots(&self.forwarded, &self.judged.forwards);
+        let judged = self.selector.evaluate(&self.watch.reachability, now);
+        let mut is_urgent =
+            judged.unhealthy_servers.difference(&self.selection.unhealthy_servers).next().is_some();
+        self.selection = judged;
+        self.health_changes.append(&mut self.selection.health_changes);
+        self.slots_changed.retain(|_, at| now.since(*at) < MAX_CONNECTION_AGE);
+        if self.selection.forwards != self.forwarded {
+            (self.update_rules)(self.selection.forwards.clone());
+            let changed = forwards::services_with_changed_slots(&self.forwarded, &self.selection.forwards);
             is_urgent |= !changed.is_empty();
             self.slots_changed.extend(changed.into_iter().map(|service| (service, now)));
-            self.forwarded = self.judged.forwards.clone();
+            self.forwarded = self.selection.forwards.clone();
         }
-        let Judge { changes, former, services, .. } = &self.judge;
-        let ill = self.judged.ill_servers.clone();
-        let saved = Saved::new(changes.clone(), ill, former.clone(), &self.watch.heard.known);
+        let Selector { changes, former, services, .. } = &self.selector;
+        let ill = self.selection.unhealthy_servers.clone();
+        let saved = SavedState::new(changes.clone(), ill, former.clone(), &self.watch.reachability.known);
         if self.saved.as_ref() != Some(&saved) && !services.is_empty() {
             saved.store(&self.run_dir);
             self.saved = Some(saved);
@@ -254,48 +257,49 @@ impl Worker {
 
     /// Updates the desired IPVS state, looking up the interfaces that the virtual services need. Returns whether the
     /// services or settings have changed.
-    async fn reach(&mut self) -> bool {
-        if self.judged.virtual_services == self.wanted.services && self.general == self.wanted.general {
+    async fn update_desired_ipvs(&mut self) -> bool {
+        if self.selection.virtual_services == self.wanted.services && self.general == self.wanted.general {
             return false;
         }
-        match ipvs::Wanted::new(self.judged.virtual_services.clone(), self.general.clone()).await {
+        match ipvs::DesiredState::new(self.selection.virtual_services.clone(), self.general.clone()).await {
             Ok(wanted) => self.wanted = wanted,
             Err(error) => tracing::warn!("{error}; the existing IPVS table stays in effect"),
         }
         true
     }
 
-    fn follow_instruction(&mut self, instruction: Instruction) {
+    fn handle_instruction(&mut self, instruction: Instruction) {
         let now = clock::now();
         match instruction {
-            Instruction::Astray(astray) => return self.keep(astray),
-            Instruction::Follow { definition, hosts, base, device, seed } => {
-                self.gateway = setup::gateway(&definition).map(|gateway| gateway.mac);
-                self.general = ipvs::General::from(&*definition);
-                let Definition { services, vips, .. } = *definition;
+            Instruction::Pinned(astray) => return self.import_pinned(astray),
+            Instruction::Reconfigure { config, hosts, base, device, seed } => {
+                self.gateway = setup::gateway(&config).map(|gateway| gateway.mac);
+                self.general = ipvs::GlobalSettings::from(&*config);
+                let ClusterConfig { services, vips, .. } = *config;
                 let services = services.into_iter().filter(|service| service.backends.is_some()).collect();
-                self.judge.follow(services, now);
-                (self.judge.base, self.judge.vips, self.judge.hosts) = (base, vips, hosts);
-                (self.device, self.seed) = (device, seed);
+                self.selector.reconfigure(services, now);
+                (self.selector.base, self.selector.vips, self.selector.hosts) = (base, vips, hosts);
+                (self.interface, self.seed) = (device, seed);
             }
-            Instruction::Changes(changes) => self.judge.changes = changes,
+            Instruction::Changes(changes) => self.selector.changes = changes,
         }
-        self.runner.replace(self.judge.checks(now));
+        self.runner.replace(self.selector.checks(now));
     }
 
     /// Sends client probes to the servers from background threads.
-    async fn ask_as_client(&self, done: UnboundedSender<Vec<(Key, bool)>>) {
+    async fn send_client_probes(&self, done: UnboundedSender<Vec<(Key, bool)>>) {
         let (mut questions, mut answers) = (Vec::new(), Vec::new());
         let mut patience = Duration::ZERO;
-        let judge = &self.judge;
+        let judge = &self.selector;
         for service in &judge.services {
             for server in judge.servers(service) {
                 let key = server.key(service);
-                let check = check_of(service, (server.address, server.port));
+                let check = health_check_for(service, (server.address, server.port));
                 patience = patience.max(check.map_or(Duration::ZERO, |check| check.timeout));
-                let mac = pool::ip(server.address).and_then(|ip| self.watch.heard.known.get(&ip));
-                let asked = judge.is_asked_as_client(&key);
-                match as_client::question(service, &judge.vips, &server, mac, &judge.hosts).filter(|_| asked)
+                let mac = pool::ip(server.address).and_then(|ip| self.watch.reachability.known.get(&ip));
+                let asked = judge.has_client_probe(&key);
+                match client_probe::build_probe(service, &judge.vips, &server, mac, &judge.hosts)
+                    .filter(|_| asked)
                 {
                     Some(question) => questions.push(question),
                     // A server that cannot be probed is treated as responding.
@@ -303,7 +307,7 @@ impl Worker {
                 }
             }
         }
-        let devices = self.watch.devices(questions.iter().map(|question| question.server)).await;
+        let devices = self.watch.egress_interfaces(questions.iter().map(|question| question.server)).await;
         let mut by_device: BTreeMap<u32, Vec<_>> = BTreeMap::new();
         for question in questions {
             match devices.get(&question.server) {
@@ -313,24 +317,24 @@ impl Worker {
         }
         let gateway = self.gateway;
         tokio::task::spawn_blocking(move || {
-            answers.extend(as_client::ask(by_device, gateway, patience));
+            answers.extend(client_probe::send_probes(by_device, gateway, patience));
             let _ = done.send(answers);
         });
     }
 
     /// Adds another director's pinned connections to the rules, because this director may take over their slices. Runs
     /// on another thread.
-    fn keep(&self, astray: Astray) {
-        let service = self.judge.services.iter().find(|service| service.name == astray.service);
+    fn import_pinned(&self, astray: PinnedConnections) {
+        let service = self.selector.services.iter().find(|service| service.name == astray.service);
         let persistence = service.and_then(|service| service.backends.as_ref()?.persistence);
         let forward = self.forwarded.iter().find(|forward| forward.service == astray.service);
         let Some(forward) = forward.cloned() else { return };
-        let (connections, clients) = astray.kept(persistence);
+        let (connections, clients) = astray.split_entries(persistence);
         tokio::task::spawn_blocking(move || {
             let keep = || {
-                let mut rules = crate::config::instance::rules()?;
-                rules.keep_connections(&forward, &connections)?;
-                rules.keep_clients(&forward, &clients)
+                let mut rules = crate::config::instance::open_netfilter()?;
+                rules.import_connections(&forward, &connections)?;
+                rules.import_clients(&forward, &clients)
             };
             if let Err(error) = keep() {
                 tracing::debug!("cannot import another director's connections: {error}");
@@ -339,43 +343,45 @@ impl Worker {
     }
 
     /// Counts each server's connections on another thread. The result includes the start time and the CPU time used.
-    fn count(&self, done: UnboundedSender<(Counted, Time, Duration)>) {
-        let vips = self.judge.vips.clone();
-        let with_servers = |service: &Service| (service.clone(), self.judge.servers(service));
-        let services: Vec<_> = self.judge.services.iter().map(with_servers).collect();
-        let (ill, gone) = (self.judged.ill_servers.clone(), self.judged.gone.clone());
-        let (table, virtual_services) = (self.table.clone(), self.judged.virtual_services.clone());
+    fn count(&self, done: UnboundedSender<(ConnectionCounts, Time, Duration)>) {
+        let vips = self.selector.vips.clone();
+        let with_servers = |service: &Service| (service.clone(), self.selector.servers(service));
+        let services: Vec<_> = self.selector.services.iter().map(with_servers).collect();
+        let (ill, gone) = (self.selection.unhealthy_servers.clone(), self.selection.down.clone());
+        let (table, virtual_services) = (self.table.clone(), self.selection.virtual_services.clone());
         let (forwarded, seed) = (self.forwarded.clone(), self.seed);
         let changed = self.slots_changed.keys().cloned().collect::<BTreeSet<String>>();
         // Servers whose connections cannot be counted keep their previous counts.
-        let before = self.judge.connections.clone();
+        let before = self.selector.connections.clone();
         tokio::task::spawn_blocking(move || {
-            let (began, worked) = (clock::now(), clock::worked());
-            if let Err(error) = connections::leave_ill_servers(&services, &vips, (&ill, &gone)) {
+            let (began, worked) = (clock::now(), clock::thread_cpu_time());
+            if let Err(error) = connections::flush_unhealthy_servers(&services, &vips, (&ill, &gone)) {
                 tracing::debug!("cannot move clients off unhealthy real servers: {error}");
             }
             let failed = |error: &dyn Display| {
                 tracing::debug!("cannot count the connections to real servers: {error}");
             };
-            let coming = services.iter().filter_map(|(service, servers)| forwards::coming(service, servers));
+            let coming =
+                services.iter().filter_map(|(service, servers)| forwards::projected(service, servers));
             let slots =
                 Slots { seed, forwards: &forwarded, coming: &coming.collect::<Vec<_>>(), changed: &changed };
             let counted = connections::count(&services, &vips, &slots).inspect_err(|error| failed(error));
-            let traffic = connections::sent(&services, &forwarded).inspect_err(|error| failed(error));
-            let mut counted =
-                counted.unwrap_or_else(|_| Counted { living: before.clone(), ..Counted::default() });
+            let traffic =
+                connections::forwarded_traffic(&services, &forwarded).inspect_err(|error| failed(error));
+            let mut counted = counted
+                .unwrap_or_else(|_| ConnectionCounts { live: before.clone(), ..ConnectionCounts::default() });
             counted.traffic = traffic.unwrap_or_default();
             match table.connections(&virtual_services) {
-                Ok(carried) => connections::add_carried(&mut counted, &services, &carried),
+                Ok(carried) => connections::add_ipvs_usage(&mut counted, &services, &carried),
                 Err(error) => {
                     failed(&error);
                     for (server, count) in before {
-                        let known = counted.living.entry(server).or_default();
+                        let known = counted.live.entry(server).or_default();
                         *known = count.max(*known);
                     }
                 }
             }
-            let _ = done.send((counted, began, clock::worked().saturating_sub(worked)));
+            let _ = done.send((counted, began, clock::thread_cpu_time().saturating_sub(worked)));
         });
     }
 }

@@ -2,10 +2,10 @@
 
 use super::Report;
 use crate::control::messages::{Status, version_text};
-use crate::observe::summary::troubles;
+use crate::observe::summary::group_warnings;
 
 pub fn check(report: &mut Report, status: &Status) {
-    let program = &status.program;
+    let program = &status.process;
     if program.version == version_text() {
         report.good(
             format!(
@@ -26,7 +26,7 @@ pub fn check(report: &mut Report, status: &Status) {
         );
     }
     // Report the agent's warnings first, because they explain any check that is missing below.
-    for trouble in troubles(status) {
+    for trouble in group_warnings(status) {
         let what = trouble.what.join("; ");
         report.bad(what, "reported by the agent; `onemac status` shows it too", trouble.remedy);
     }

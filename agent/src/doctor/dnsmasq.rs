@@ -13,7 +13,7 @@ use crate::config::instance::names;
 use crate::control::messages::Warning;
 
 /// Binaries that are or embed dnsmasq, with their default config files.
-const PROGRAMS: [(&str, &[&str]); 2] =
+const BINARIES: [(&str, &[&str]); 2] =
     [("dnsmasq", &["/etc/dnsmasq.conf"]), ("pihole-FTL", &["/etc/pihole/dnsmasq.conf", "/etc/dnsmasq.conf"])];
 /// Short and long forms of the relevant command-line options.
 const SHORT: [(&str, &str); 4] =
@@ -26,14 +26,14 @@ type Setting = (String, String);
 
 /// Returns a warning if this process is a dnsmasq that listens on the service interface but not on the VIPs.
 pub fn check(owner: &Owner, interface: &str, vips: &[IpAddr]) -> Option<Warning> {
-    let (program, default_files) = PROGRAMS.into_iter().find(|(name, _)| *name == owner.program)?;
+    let (program, default_files) = BINARIES.into_iter().find(|(name, _)| *name == owner.program)?;
     let process = PathBuf::from(format!("/proc/{}", owner.pid));
-    let mut settings = of_command_line(&fs::read_to_string(process.join("cmdline")).ok()?);
+    let mut settings = parse_command_line(&fs::read_to_string(process.join("cmdline")).ok()?);
     if values(&settings, "conf-file").next().is_none() {
         settings.extend(default_files.iter().map(|file| ("conf-file".into(), (*file).into())));
     }
     read_included(&mut settings, &process.join("root"));
-    let macvlan = &names().shared;
+    let macvlan = &names().vip_interface;
     misses_vips(&settings, interface, macvlan, vips).then(|| {
         Warning::new(
             format!(
@@ -58,7 +58,7 @@ fn values<'a>(settings: &'a [Setting], name: &'a str) -> impl Iterator<Item = &'
     settings.iter().filter(move |(key, _)| key == name).flat_map(|(_, value)| value.split(',')).map(str::trim)
 }
 
-fn of_command_line(command_line: &str) -> Vec<Setting> {
+fn parse_command_line(command_line: &str) -> Vec<Setting> {
     let (mut words, mut settings) = (command_line.split('\0'), Vec::new());
     while let Some(word) = words.next() {
         for (short, long) in SHORT {
@@ -74,7 +74,7 @@ fn of_command_line(command_line: &str) -> Vec<Setting> {
     settings
 }
 
-fn of_file(text: &str) -> impl Iterator<Item = Setting> {
+fn parse_config_file(text: &str) -> impl Iterator<Item = Setting> {
     let settings = text.lines().filter_map(|line| line.split('#').next()?.split_once('='));
     settings.map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned()))
 }
@@ -88,19 +88,19 @@ fn read_included(settings: &mut Vec<Setting>, root: &Path) {
         let path = root.join(parts.next().unwrap_or_default().trim_start_matches('/'));
         let files = match key.as_str() {
             "conf-file" => vec![path],
-            "conf-dir" => files_of(&path, &parts.collect::<Vec<_>>()),
+            "conf-dir" => list_conf_dir(&path, &parts.collect::<Vec<_>>()),
             _ => continue,
         };
         for file in files.into_iter().filter(|file| file.is_file()).take(files_left) {
             files_left -= 1;
-            settings.extend(of_file(&fs::read_to_string(file).unwrap_or_default()));
+            settings.extend(parse_config_file(&fs::read_to_string(file).unwrap_or_default()));
         }
     }
 }
 
 /// Lists the files in a `conf-dir`. A suffix that starts with `*` includes matching files, and any other suffix
 /// excludes them.
-fn files_of(directory: &Path, endings: &[&str]) -> Vec<PathBuf> {
+fn list_conf_dir(directory: &Path, endings: &[&str]) -> Vec<PathBuf> {
     let selected: Vec<&str> = endings.iter().filter_map(|ending| ending.strip_prefix('*')).collect();
     let is_read = |name: &str| {
         let has = |ending: &&str| name.ends_with(ending);
@@ -121,7 +121,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("d")).unwrap();
         files.iter().for_each(|(name, text)| fs::write(root.path().join(name), text).unwrap());
-        let mut settings = of_command_line(&command_line.replace(' ', "\0"));
+        let mut settings = parse_command_line(&command_line.replace(' ', "\0"));
         read_included(&mut settings, root.path());
         misses_vips(&settings, "eth0", "onemac0", &["192.0.2.53".parse().unwrap()])
     }

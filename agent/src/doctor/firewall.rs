@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use onemac_config::{Backends, Definition, Engine, Method, Mode};
-use onemac_rules::firewall::{Fate, Firewall, Packet};
+use onemac_config::{Backends, ClusterConfig, Engine, Method, Mode};
+use onemac_rules::firewall::{Firewall, Outcome, Packet};
 use onemac_rules::netlink::Netfilter;
 use onemac_rules::{Protocol, Service};
 use tokio::task::spawn_blocking;
@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 use super::site::Site;
 use super::{Report, listeners};
 use crate::config::setup;
-use crate::kernel::link::{Links, ServiceDevice};
+use crate::kernel::link::{Links, ServiceInterface};
 use crate::util::error::Failure;
 
 /// IPv4 and IPv6 client addresses that no rule should mention, taken from the documentation ranges (RFC 5737 and 3849).
@@ -21,14 +21,14 @@ const CLIENT: (Ipv4Addr, Ipv6Addr) =
     (Ipv4Addr::new(203, 0, 113, 1), Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1));
 
 /// A packet to evaluate against the firewall rules, with a description for the report.
-struct Question {
+struct TestPacket {
     what: String,
     /// The service whose clients send the packet.
     service: Option<String>,
     packet: Packet,
 }
 
-pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceDevice, links: &Links) {
+pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceInterface, links: &Links) {
     // Reading the ruleset can be slow, so avoid blocking the other tasks on this thread.
     let read = spawn_blocking(|| Netfilter::open().and_then(|mut netfilter| netfilter.firewall())).await;
     let firewall = match read.map_err(Failure::failed).and_then(|read| read.map_err(Failure::failed)) {
@@ -38,7 +38,7 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceDevice
             return report.note("the firewall rules were not checked", error.to_string(), advice);
         }
     };
-    let gossip_device = match links.holder(site.host.gossip.ip()).await {
+    let gossip_device = match links.by_address(site.host.gossip.ip()).await {
         Ok(Some(device)) => (device.index, device.name),
         _ => (service.index, service.name.clone()),
     };
@@ -46,34 +46,34 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceDevice
     let device = (service.index, service.name.clone());
     let mut services = services(site, &device);
     // Packets for a container's published port are forwarded, so the input rules do not apply to them.
-    services.retain(|Question { packet, .. }| {
+    services.retain(|TestPacket { packet, .. }| {
         let client = if packet.to.is_ipv4() { CLIENT.0.into() } else { CLIENT.1.into() };
         !(packet.tracked && firewall.translates(&Packet { from: Some(client), ..packet.clone() }))
     });
-    let answers = answers(site, &device, &firewall, &services);
+    let answers = reply_packets(site, &device, &firewall, &services);
     let why = "docs/reference/firewalls.md lists the ports that must be open";
-    if judge(report, &firewall, &gossip) {
+    if report_drops(report, &firewall, &gossip) {
         report.good("no firewall rule on this host drops gossip from the other hosts", why);
     }
-    if !services.is_empty() && judge(report, &firewall, &services) {
+    if !services.is_empty() && report_drops(report, &firewall, &services) {
         report.good("no firewall rule on this host blocks a service", why);
     }
-    judge(report, &firewall, &answers);
+    report_drops(report, &firewall, &answers);
     check_published(report, site, &device, &firewall);
 }
 
 /// Reports the packets that the firewall is certain to drop. Returns `true` if there are none.
-fn judge(report: &mut Report, firewall: &Firewall, questions: &[Question]) -> bool {
+fn report_drops(report: &mut Report, firewall: &Firewall, questions: &[TestPacket]) -> bool {
     let mut open = true;
-    for Question { what, service, packet } in questions {
-        let Fate::Dropped { by } = firewall.fate(packet) else { continue };
+    for TestPacket { what, service, packet } in questions {
+        let Outcome::Dropped { by } = firewall.evaluate(packet) else { continue };
         open = false;
-        let (protocol, port, device) = (packet.protocol.name(), packet.port, &packet.device.1);
+        let (protocol, port, device) = (packet.protocol.name(), packet.port, &packet.interface.1);
         let states = match packet.tracked {
             true => "",
             false => ", without `ct state new`: these packets are untracked",
         };
-        let (way, rule) = match packet.is_answer {
+        let (way, rule) = match packet.is_reply {
             false => ("in", format!("iifname \"{device}\" {protocol} dport {port}")),
             true => ("out", format!("{protocol} sport {port}")),
         };
@@ -91,21 +91,21 @@ fn judge(report: &mut Report, firewall: &Firewall, questions: &[Question]) -> bo
 
 /// Returns whether conntrack, if enabled, sees all packets. When connections are followed or real servers reply through
 /// IPVS, the ruleset exempts packets that do not need tracking.
-fn all_tracked(definition: &Definition) -> bool {
+fn all_tracked(config: &ClusterConfig) -> bool {
     let answers_to_ipvs = |backends: &Backends| {
         let by_gateway = backends.method == Method::Nat && backends.gateway.is_some();
-        by_gateway && backends.forwarded_by() == Engine::Ipvs
+        by_gateway && backends.effective_engine() == Engine::Ipvs
     };
-    let mut backends = definition.services.iter().filter_map(|service| service.backends.as_ref());
-    setup::follow(definition).services.is_empty() && !backends.any(answers_to_ipvs)
+    let mut backends = config.services.iter().filter_map(|service| service.backends.as_ref());
+    setup::connection_tracking(config).services.is_empty() && !backends.any(answers_to_ipvs)
 }
 
 /// Returns whether conntrack sees a service's packets for the given protocol.
-fn is_tracked(definition: &Definition, service: &str, protocol: Protocol) -> bool {
-    let services = setup::kernel_services(definition);
+fn is_tracked(config: &ClusterConfig, service: &str, protocol: Protocol) -> bool {
+    let services = setup::kernel_services(config);
     let is_it = |it: &&Service| it.name == service && it.ports.is_some();
     match (services.iter().find(is_it), protocol) {
-        _ if all_tracked(definition) => true,
+        _ if all_tracked(config) => true,
         (Some(service), Protocol::Tcp) => service.tracked,
         (Some(service), Protocol::Udp) => service.datagrams_tracked,
         (None, Protocol::Tcp) => true,
@@ -113,52 +113,61 @@ fn is_tracked(definition: &Definition, service: &str, protocol: Protocol) -> boo
     }
 }
 
-fn gossip(site: &Site<'_>, device: (u32, String)) -> Vec<Question> {
+fn gossip(site: &Site<'_>, device: (u32, String)) -> Vec<TestPacket> {
     let to = site.host.gossip;
-    let others = site.definition.hosts.iter().filter(|host| host.name != site.host.name);
+    let others = site.config.hosts.iter().filter(|host| host.name != site.host.name);
     let of_same_family = others.filter(|host| host.gossip.is_ipv4() == to.is_ipv4());
-    let question = |host: &onemac_config::Host| Question {
+    let question = |host: &onemac_config::Host| TestPacket {
         what: format!("gossip from {} ({} to {to})", host.name, host.gossip.ip()),
         service: None,
         packet: Packet {
-            is_answer: false,
-            device: device.clone(),
+            is_reply: false,
+            interface: device.clone(),
             from: Some(host.gossip.ip()),
             to: to.ip(),
             protocol: Protocol::Udp,
             port: to.port(),
-            tracked: all_tracked(site.definition),
+            tracked: all_tracked(site.config),
         },
     };
     of_same_family.map(question).collect()
 }
 
 /// Returns whether a service's client traffic traverses this host's input rules.
-fn comes_in(service: &onemac_config::Service, host: &str) -> bool {
-    let forwarded = service.backends.as_ref().is_some_and(|backends| backends.forwarded_by() == Engine::Nft);
+fn uses_input_chain(service: &onemac_config::Service, host: &str) -> bool {
+    let forwarded =
+        service.backends.as_ref().is_some_and(|backends| backends.effective_engine() == Engine::Nft);
     let is_listed = service.hosts.is_empty() || service.hosts.iter().any(|listed| listed.name == host);
     service.mode != Mode::Off && is_listed && !forwarded
 }
 
 /// Returns the test packets for each service. For each protocol and address family, only the service's first port is
 /// tested.
-fn services(site: &Site<'_>, device: &(u32, String)) -> Vec<Question> {
+fn services(site: &Site<'_>, interface: &(u32, String)) -> Vec<TestPacket> {
     let mut questions = Vec::new();
-    for Service { name, ports, vips, .. } in setup::kernel_services(site.definition) {
-        if !site.definition.service(&name).is_none_or(|service| comes_in(service, &site.host.name)) {
+    for Service { name, ports, vips, .. } in setup::kernel_services(site.config) {
+        if !site.config.service(&name).is_none_or(|service| uses_input_chain(service, &site.host.name)) {
             continue;
         }
-        let vips = if vips.is_empty() { site.definition.vips.clone() } else { vips };
+        let vips = if vips.is_empty() { site.config.vips.clone() } else { vips };
         for protocol in [Protocol::Udp, Protocol::Tcp] {
             let port = ports.iter().flatten().find(|(of, _)| *of == protocol).map(|(_, port)| *port);
             let Some(port) = port else { continue };
             for vip in first_of_each_family(&vips) {
-                let tracked = is_tracked(site.definition, &name, protocol);
-                let device = device.clone();
-                questions.push(Question {
+                let tracked = is_tracked(site.config, &name, protocol);
+                let interface = interface.clone();
+                questions.push(TestPacket {
                     what: format!("every client of {name} ({} {port} at {vip})", protocol.name()),
                     service: Some(name.clone()),
-                    packet: Packet { is_answer: false, device, from: None, to: vip, protocol, port, tracked },
+                    packet: Packet {
+                        is_reply: false,
+                        interface,
+                        from: None,
+                        to: vip,
+                        protocol,
+                        port,
+                        tracked,
+                    },
                 });
             }
         }
@@ -168,24 +177,24 @@ fn services(site: &Site<'_>, device: &(u32, String)) -> Vec<Question> {
 
 /// Returns the replies to the test packets that the firewall accepts, plus replies from servers whose ports do not
 /// belong to any configured service.
-fn answers(
+fn reply_packets(
     site: &Site<'_>,
-    device: &(u32, String),
+    interface: &(u32, String),
     firewall: &Firewall,
-    questions: &[Question],
-) -> Vec<Question> {
+    questions: &[TestPacket],
+) -> Vec<TestPacket> {
     let mut packets: Vec<Packet> = questions.iter().map(|question| question.packet.clone()).collect();
-    let agent = site.agent.map(|agent| agent.program.pid);
-    for vip in first_of_each_family(&site.definition.vips) {
+    let agent = site.agent.map(|agent| agent.process.pid);
+    for vip in first_of_each_family(&site.config.vips) {
         let protocol = Protocol::Udp;
-        let tracked = is_tracked(site.definition, setup::DEFAULT_SERVICE, protocol);
-        for port in listeners::datagram_ports(site.definition, site.host, agent, vip) {
-            let device = device.clone();
-            packets.push(Packet { is_answer: false, device, from: None, to: vip, protocol, port, tracked });
+        let tracked = is_tracked(site.config, setup::DEFAULT_SERVICE, protocol);
+        for port in listeners::udp_server_ports(site.config, site.host, agent, vip) {
+            let interface = interface.clone();
+            packets.push(Packet { is_reply: false, interface, from: None, to: vip, protocol, port, tracked });
         }
     }
-    packets.retain(|packet| !matches!(firewall.fate(packet), Fate::Dropped { .. }));
-    let answer = |packet: Packet| Question {
+    packets.retain(|packet| !matches!(firewall.evaluate(packet), Outcome::Dropped { .. }));
+    let answer = |packet: Packet| TestPacket {
         what: format!(
             "the replies to clients of {} {} at {}",
             packet.protocol.name(),
@@ -193,38 +202,38 @@ fn answers(
             packet.to
         ),
         service: None,
-        packet: Packet { is_answer: true, ..packet },
+        packet: Packet { is_reply: true, ..packet },
     };
     packets.into_iter().map(answer).collect()
 }
 
 /// Reports ports that have a DNAT rule, such as a container's published ports, but whose VIP traffic bypasses
 /// conntrack. Those packets are not translated and are delivered to the host itself.
-fn check_published(report: &mut Report, site: &Site<'_>, device: &(u32, String), firewall: &Firewall) {
-    let definition = site.definition;
+fn check_published(report: &mut Report, site: &Site<'_>, interface: &(u32, String), firewall: &Firewall) {
+    let config = site.config;
     let (mut named, mut others) = (BTreeSet::new(), BTreeSet::new());
     // Cache the result per service, since there are few services but possibly thousands of ports.
     let mut tracked: BTreeMap<(&str, u8), bool> = BTreeMap::new();
     let ports: Vec<u16> = firewall.translated_ports().into_iter().collect();
     for protocol in [Protocol::Udp, Protocol::Tcp] {
         for (vip, port) in
-            first_of_each_family(&definition.vips).flat_map(|vip| ports.iter().map(move |p| (vip, *p)))
+            first_of_each_family(&config.vips).flat_map(|vip| ports.iter().map(move |p| (vip, *p)))
         {
-            let of_definition = match protocol {
+            let of_config = match protocol {
                 Protocol::Tcp => onemac_config::Protocol::Tcp,
                 Protocol::Udp => onemac_config::Protocol::Udp,
             };
-            let name = setup::service_at(definition, vip, of_definition, port);
-            let service = definition.service(name);
+            let name = setup::service_at(config, vip, of_config, port);
+            let service = config.service(name);
             let is_tracked = tracked
                 .entry((name, protocol.number()))
-                .or_insert_with(|| is_tracked(definition, name, protocol));
-            if *is_tracked || !service.is_none_or(|s| comes_in(s, &site.host.name)) {
+                .or_insert_with(|| is_tracked(config, name, protocol));
+            if *is_tracked || !service.is_none_or(|s| uses_input_chain(s, &site.host.name)) {
                 continue;
             }
             let from = Some(if vip.is_ipv4() { CLIENT.0.into() } else { CLIENT.1.into() });
-            let device = device.clone();
-            let packet = Packet { is_answer: false, device, from, to: vip, protocol, port, tracked: true };
+            let interface = interface.clone();
+            let packet = Packet { is_reply: false, interface, from, to: vip, protocol, port, tracked: true };
             if firewall.translates(&packet) {
                 let is_named = service.is_some_and(|service| !service.ports.is_empty());
                 let ports = if is_named { &mut named } else { &mut others };

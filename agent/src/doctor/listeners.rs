@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use onemac_config::{Definition, Host, Mode, Protocol};
+use onemac_config::{ClusterConfig, Host, Mode, Protocol};
 
 use super::dnsmasq;
 use super::process::{self, Owner};
@@ -40,7 +40,7 @@ struct Listener {
 impl Listener {
     /// Returns whether the socket receives packets for this address. By default, an IPv6 wildcard socket also accepts
     /// IPv4.
-    fn takes(&self, address: IpAddr) -> bool {
+    fn accepts(&self, address: IpAddr) -> bool {
         self.address == address
             || self.address.is_unspecified() && (self.address.is_ipv6() || address.is_ipv4())
     }
@@ -48,27 +48,27 @@ impl Listener {
 
 /// Returns a warning for each problem with this host's servers. `agent` is the PID of a process in their network
 /// namespace, or `None` for the current process.
-pub fn check(definition: &Definition, host: &Host, agent: Option<u32>) -> Vec<Warning> {
+pub fn check(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Vec<Warning> {
     let owners = |inodes: &BTreeSet<u64>| process::owners(inodes);
     let listeners = read(agent);
     let of_dns: BTreeSet<u64> = listeners.iter().filter(|it| it.port == DNS).map(|it| it.inode).collect();
     let dns_servers = if of_dns.is_empty() { BTreeMap::new() } else { owners(&of_dns) };
     let by_interface =
-        dns_servers.values().find_map(|owner| dnsmasq::check(owner, &host.interface, &definition.vips));
-    by_interface.into_iter().chain(judge(definition, host, &listeners, &owners)).collect()
+        dns_servers.values().find_map(|owner| dnsmasq::check(owner, &host.interface, &config.vips));
+    by_interface.into_iter().chain(check_listeners(config, host, &listeners, &owners)).collect()
 }
 
 /// Returns the UDP ports on which servers receive datagrams for a VIP and that do not belong to any configured service.
-pub fn datagram_ports(
-    definition: &Definition,
+pub fn udp_server_ports(
+    config: &ClusterConfig,
     host: &Host,
     agent: Option<u32>,
     vip: IpAddr,
 ) -> BTreeSet<u16> {
     let serves = |it: &Listener| {
-        let service = setup::service_at(definition, vip, Protocol::Udp, it.port);
+        let service = setup::service_at(config, vip, Protocol::Udp, it.port);
         let is_server = it.port < EPHEMERAL && it.port != host.gossip.port() && !ONE_WAY.contains(&it.port);
-        it.protocol == Protocol::Udp && it.takes(vip) && is_server && service == setup::DEFAULT_SERVICE
+        it.protocol == Protocol::Udp && it.accepts(vip) && is_server && service == setup::DEFAULT_SERVICE
     };
     read(agent).into_iter().filter(serves).map(|it| it.port).collect()
 }
@@ -122,21 +122,21 @@ fn address(hex: &str) -> Option<IpAddr> {
 }
 
 /// Returns the warnings for these sockets. `owners` looks up the processes that own them.
-fn judge(
-    definition: &Definition,
+fn check_listeners(
+    config: &ClusterConfig,
     host: &Host,
     listeners: &[Listener],
     owners: &dyn Fn(&BTreeSet<u64>) -> BTreeMap<u64, Owner>,
 ) -> Vec<Warning> {
-    let agents = [Some(host.gossip.port()), definition.metrics.map(|metrics| metrics.listen.port())];
+    let agents = [Some(host.gossip.port()), config.metrics.map(|metrics| metrics.listen.port())];
     let mut by_port: BTreeMap<(Protocol, u16), Vec<&Listener>> = BTreeMap::new();
     for listener in listeners.iter().filter(|listener| !agents.contains(&Some(listener.port))) {
         by_port.entry((listener.protocol, listener.port)).or_default().push(listener);
     }
     let (mut missed, mut wild) = (Vec::new(), Vec::new());
     for ((protocol, port), here) in &by_port {
-        for vip in &definition.vips {
-            let service = definition.service(setup::service_at(definition, *vip, *protocol, *port));
+        for vip in &config.vips {
+            let service = config.service(setup::service_at(config, *vip, *protocol, *port));
             let elsewhere = |service: &onemac_config::Service| {
                 let listed = service.hosts.is_empty() || service.hosts.iter().any(|it| it.name == host.name);
                 service.backends.is_some() || service.mode == Mode::Off || !listed
@@ -147,7 +147,7 @@ fn judge(
             let is_named = service.is_some_and(|service| !service.ports.is_empty());
             let same: Vec<&Listener> =
                 here.iter().copied().filter(|it| it.address.is_ipv4() == vip.is_ipv4()).collect();
-            if !here.iter().any(|listener| listener.takes(*vip)) {
+            if !here.iter().any(|listener| listener.accepts(*vip)) {
                 // If the port belongs to no configured service, assume that the server is meant for VIP clients only if
                 // it binds every existing address.
                 let binds_all = same.len() > 1 && same.iter().any(|it| !it.address.is_loopback());
@@ -159,7 +159,9 @@ fn judge(
                 && !ONE_WAY.contains(port)
                 && (is_named || *port < EPHEMERAL)
             {
-                wild.extend(here.iter().copied().find(|it| it.takes(*vip)).map(|listener| (*vip, listener)));
+                wild.extend(
+                    here.iter().copied().find(|it| it.accepts(*vip)).map(|listener| (*vip, listener)),
+                );
             }
         }
     }
@@ -177,20 +179,20 @@ fn judge(
         let port = format!("{}/{}", at[0].port, at[0].protocol);
         absent.entry((*vip, name(at[0]), addresses)).or_default().push(port);
     }
-    let mut warnings: Vec<Warning> = absent.into_iter().map(not_there).collect();
-    let deaf = wild
-        .iter()
-        .filter(|(_, it)| owners.get(&it.inode).is_some_and(|owner| owner.learns_address == Some(false)));
+    let mut warnings: Vec<Warning> = absent.into_iter().map(missing_vip_warning).collect();
+    let deaf = wild.iter().filter(|(_, it)| {
+        owners.get(&it.inode).is_some_and(|owner| owner.receives_destination == Some(false))
+    });
     let mut told = BTreeSet::new();
     warnings.extend(
         deaf.filter(|(_, it)| told.insert(it.port))
-            .map(|(vip, listener)| answers_wrong(*vip, listener, name(listener))),
+            .map(|(vip, listener)| wrong_source_warning(*vip, listener, name(listener))),
     );
     warnings
 }
 
 /// Builds the warning for a process that listens on the given addresses and ports but not on the VIP.
-fn not_there(((vip, program, addresses), ports): ((IpAddr, &str, String), Vec<String>)) -> Warning {
+fn missing_vip_warning(((vip, program, addresses), ports): ((IpAddr, &str, String), Vec<String>)) -> Warning {
     let (s, ports) = (if ports.len() == 1 { "" } else { "s" }, ports.join(", "));
     Warning::new(
         format!("{program} listens on {addresses}, port{s} {ports}, but not on VIP {vip}"),
@@ -199,7 +201,7 @@ fn not_there(((vip, program, addresses), ports): ((IpAddr, &str, String), Vec<St
     )
 }
 
-fn answers_wrong(vip: IpAddr, listener: &Listener, program: &str) -> Warning {
+fn wrong_source_warning(vip: IpAddr, listener: &Listener, program: &str) -> Warning {
     let remedy = match program {
         "openvpn" => "add `multihome` to its configuration".to_owned(),
         "memcached" => format!("start it with `-l {vip}`"),
@@ -218,8 +220,8 @@ fn answers_wrong(vip: IpAddr, listener: &Listener, program: &str) -> Warning {
 }
 
 /// Warns about conntrack timeouts that are too short for the connections or sessions being followed.
-pub fn check_timeouts(definition: &Definition) -> Vec<Warning> {
-    let follow = setup::follow(definition);
+pub fn check_timeouts(config: &ClusterConfig) -> Vec<Warning> {
+    let follow = setup::connection_tracking(config);
     let keepalive = sysctl::read("net/ipv4/tcp_keepalive_time").unwrap_or_default();
     let timeouts = [
         (&follow.services, "connection", "tcp_timeout_established", keepalive + 1, 432_000),
@@ -249,12 +251,12 @@ mod tests {
 
     /// Returns the warnings for a host with the given (protocol, address, port) sockets, all owned by one process.
     /// `learns` is whether that process receives each datagram's destination address.
-    fn said(services: &str, sockets: &[(Protocol, &str, u16)], learns: bool) -> Vec<String> {
+    fn warnings_for(services: &str, sockets: &[(Protocol, &str, u16)], learns: bool) -> Vec<String> {
         let text = format!(
             "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts:\n  - {{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}\n\
              services: [{services}]\n"
         );
-        let definition = onemac_config::parse("a.yaml", &text).unwrap();
+        let config = onemac_config::parse("a.yaml", &text).unwrap();
         let sockets = sockets.iter().zip(1..);
         let listeners: Vec<Listener> = sockets
             .map(|((protocol, address, port), inode)| Listener {
@@ -265,10 +267,10 @@ mod tests {
             })
             .collect();
         let owners = |inodes: &BTreeSet<u64>| {
-            let owner = Owner { pid: 1, program: "openvpn".into(), learns_address: Some(learns) };
+            let owner = Owner { pid: 1, program: "openvpn".into(), receives_destination: Some(learns) };
             inodes.iter().map(|inode| (*inode, owner.clone())).collect()
         };
-        let said = judge(&definition, &definition.hosts[0], &listeners, &owners);
+        let said = check_listeners(&config, &config.hosts[0], &listeners, &owners);
         said.into_iter().map(|warning| warning.what).collect()
     }
 
@@ -290,36 +292,41 @@ mod tests {
         let sip = "{ name: sip, ports: [5060], protocols: [udp, tcp] }";
         let each = [(Udp, "127.0.0.1", 5060), (Udp, "192.0.2.11", 5060)];
         for services in [sip, ""] {
-            let said = said(services, &each, true);
+            let said = warnings_for(services, &each, true);
             assert!(
                 said[0].contains("127.0.0.1 and 192.0.2.11, port 5060/udp, but not on VIP 192.0.2.53"),
                 "{said:?}"
             );
         }
-        assert_eq!(said(sip, &[(Tcp, "127.0.0.1", 5060)], true).len(), 1);
+        assert_eq!(warnings_for(sip, &[(Tcp, "127.0.0.1", 5060)], true).len(), 1);
         // Binding one specific address is assumed to be intentional if the port belongs to no configured service.
-        assert_eq!(said("", &[(Tcp, "192.0.2.11", 22), (Tcp, "127.0.0.1", 5432)], true), [""; 0]);
+        assert_eq!(warnings_for("", &[(Tcp, "192.0.2.11", 22), (Tcp, "127.0.0.1", 5432)], true), [""; 0]);
         for all in ["0.0.0.0", "::", "192.0.2.53"] {
-            assert_eq!(said(sip, &[(Tcp, all, 5060), (Tcp, "127.0.0.1", 5060)], true), [""; 0], "{all}");
+            assert_eq!(
+                warnings_for(sip, &[(Tcp, all, 5060), (Tcp, "127.0.0.1", 5060)], true),
+                [""; 0],
+                "{all}"
+            );
         }
         // The agent's own port is ignored.
-        assert_eq!(said("", &[(Udp, "192.0.2.11", 7946), (Udp, "127.0.0.1", 7946)], true), [""; 0]);
+        assert_eq!(warnings_for("", &[(Udp, "192.0.2.11", 7946), (Udp, "127.0.0.1", 7946)], true), [""; 0]);
     }
 
     #[test]
     fn warns_when_server_replies_from_wrong_address() {
         let wild = [(Udp, "0.0.0.0", 1194)];
         assert!(
-            said("", &wild, false)[0].contains("openvpn listens on the wildcard address for UDP port 1194")
+            warnings_for("", &wild, false)[0]
+                .contains("openvpn listens on the wildcard address for UDP port 1194")
         );
-        assert_eq!(said("", &wild, true), [""; 0]);
-        assert_eq!(said("", &[(Udp, "0.0.0.0", 1194), (Udp, "192.0.2.53", 1194)], false), [""; 0]);
+        assert_eq!(warnings_for("", &wild, true), [""; 0]);
+        assert_eq!(warnings_for("", &[(Udp, "0.0.0.0", 1194), (Udp, "192.0.2.53", 1194)], false), [""; 0]);
         assert_eq!(
-            said("", &[(Udp, "0.0.0.0", 514), (Udp, "0.0.0.0", 45_000), (Tcp, "0.0.0.0", 80)], false),
+            warnings_for("", &[(Udp, "0.0.0.0", 514), (Udp, "0.0.0.0", 45_000), (Tcp, "0.0.0.0", 80)], false),
             [""; 0]
         );
         assert_eq!(
-            said("{ name: vpn, ports: [1194], protocols: [udp], mode: 'off' }", &wild, false),
+            warnings_for("{ name: vpn, ports: [1194], protocols: [udp], mode: 'off' }", &wild, false),
             [""; 0]
         );
     }

@@ -15,14 +15,14 @@ use crate::util::memory;
 use crate::util::priority;
 
 /// Oldest kernel version that supports the netdev egress hook.
-const OLDEST: (u32, u32) = (5, 16);
+const MIN_KERNEL_VERSION: (u32, u32) = (5, 16);
 
 /// Checks the machine and, if an agent is running, its process.
 pub fn check(report: &mut Report, agent: Option<&Status>) {
     check_version(report);
     check_priority(report, agent);
     if agent.is_none() {
-        match memory::may_lock() {
+        match memory::check_lock_allowed() {
             Ok(()) => {
                 report.good("the agent can lock its memory", "a slow page fault could make the lease expire")
             }
@@ -51,7 +51,7 @@ fn check_version(report: &mut Report) {
     let release = release();
     let mut numbers = release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
     match (numbers.next(), numbers.next()) {
-        (Some(major), Some(minor)) if (major, minor) < OLDEST => report.bad(
+        (Some(major), Some(minor)) if (major, minor) < MIN_KERNEL_VERSION => report.bad(
             format!("the kernel version is {release}"),
             "onemac needs the nftables egress hook of Linux 5.16 to hide the cluster MAC from the switch",
             "upgrade to Linux 5.16 or later (Debian 12 has 6.1)",
@@ -61,19 +61,19 @@ fn check_version(report: &mut Report) {
 }
 
 /// Uses a sample configuration to test whether the kernel supports everything the agent needs.
-pub fn try_kernel(report: &mut Report) {
+pub fn check_kernel_features(report: &mut Report) {
     const TEXT: &str = "cluster: trial\nsecret_file: none\nvips: [192.0.2.53, \"2001:db8::53\"]\n\
                         hosts: [{ name: here, gossip: \"192.0.2.11:7946\", interface: eth0 }]\n";
-    let definition = onemac_config::parse("trial", TEXT);
+    let config = onemac_config::parse("trial", TEXT);
     let secrets = Secrets::parse(&"0".repeat(64));
-    if let (Ok(definition), Ok(secrets)) = (definition, secrets) {
-        let wanted = setup::wanted(&definition, &definition.hosts[0], &secrets);
-        judge_trial(report, trial::run(wanted, Vec::<IpAddr>::new()));
+    if let (Ok(config), Ok(secrets)) = (config, secrets) {
+        let wanted = setup::initial_state(&config, &config.hosts[0], &secrets);
+        report_trial(report, trial::run(wanted, Vec::<IpAddr>::new()));
     }
 }
 
 /// Adds the result of a kernel feature test to the report.
-pub fn judge_trial(report: &mut Report, trial: Trial) {
+pub fn report_trial(report: &mut Report, trial: Trial) {
     match trial {
         Trial::Passed => report.good(
             "the kernel supports onemac's nftables rules, macvlan interface and sysctls",
@@ -85,7 +85,7 @@ pub fn judge_trial(report: &mut Report, trial: Trial) {
             "load the missing module (`modprobe -a macvlan nf_tables nft_ct nf_conntrack nft_fwd_netdev \
              nft_numgen`), or use a kernel that has it",
         ),
-        Trial::NotTried(why) => {
+        Trial::Skipped(why) => {
             report.note("the kernel's features were not tested", why, "run `onemac doctor` as root")
         }
     }
@@ -94,7 +94,7 @@ pub fn judge_trial(report: &mut Report, trial: Trial) {
 fn check_priority(report: &mut Report, agent: Option<&Status>) {
     let real_time = match agent {
         // SAFETY: the call takes no pointers and only reads the scheduling policy of a process.
-        Some(status) => match unsafe { libc::sched_getscheduler(status.program.pid as libc::pid_t) } {
+        Some(status) => match unsafe { libc::sched_getscheduler(status.process.pid as libc::pid_t) } {
             policy if policy < 0 => return,
             policy => matches!(policy & !libc::SCHED_RESET_ON_FORK, libc::SCHED_RR | libc::SCHED_FIFO),
         },

@@ -4,7 +4,7 @@
 //! agent's startup checks. It never modifies the system.
 
 mod cluster;
-mod definition;
+mod config;
 mod dnsmasq;
 mod firewall;
 mod listeners;
@@ -15,7 +15,7 @@ mod site;
 use std::path::Path;
 
 use nix::unistd::geteuid;
-use onemac_config::{Definition, Host};
+use onemac_config::{ClusterConfig, Host};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -24,7 +24,7 @@ use crate::config::instance::names;
 use crate::config::setup;
 use crate::control::client;
 use crate::control::messages::{Status, Warning};
-use crate::kernel::link::{Links, ServiceDevice};
+use crate::kernel::link::{Links, ServiceInterface};
 use crate::util::error::{Failure, Result};
 
 /// Result of one check.
@@ -46,7 +46,7 @@ const NOTHING: &str = "nothing";
 
 impl Finding {
     /// Returns whether the finding needs neither action nor attention.
-    pub fn is_plain(&self) -> bool {
+    pub fn is_ok(&self) -> bool {
         !self.bad && self.advice == NOTHING
     }
 }
@@ -56,7 +56,8 @@ impl Finding {
 pub struct Report {
     pub findings: Vec<Finding>,
     /// Age of the latest delivery probes, keyed by receiving host and then by sending host.
-    pub sees: Map<String, Value>,
+    #[serde(rename = "sees")]
+    pub probe_ages: Map<String, Value>,
 }
 
 impl Report {
@@ -80,13 +81,13 @@ impl Report {
     }
 
     /// Returns the number of failed checks.
-    pub fn count_bad(&self) -> usize {
+    pub fn failure_count(&self) -> usize {
         self.findings.iter().filter(|finding| finding.bad).count()
     }
 }
 
 /// Returns a finding for each required packet that third-party firewall rules on this machine are certain to drop.
-pub async fn lost_to_rules(site: &Site<'_>, service: &ServiceDevice, links: &Links) -> Vec<Finding> {
+pub async fn firewall_failures(site: &Site<'_>, service: &ServiceInterface, links: &Links) -> Vec<Finding> {
     let mut report = Report::default();
     firewall::check(&mut report, site, service, links).await;
     report.findings.into_iter().filter(|finding| finding.bad).collect()
@@ -94,38 +95,35 @@ pub async fn lost_to_rules(site: &Site<'_>, service: &ServiceDevice, links: &Lin
 
 /// Returns warnings about local servers and settings that cause problems for VIP clients. `agent` is the PID of the
 /// agent, if it is running.
-pub fn servers(definition: &Definition, host: &Host, agent: Option<u32>) -> Vec<Warning> {
-    listeners::check(definition, host, agent)
-        .into_iter()
-        .chain(listeners::check_timeouts(definition))
-        .collect()
+pub fn check_servers(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Vec<Warning> {
+    listeners::check(config, host, agent).into_iter().chain(listeners::check_timeouts(config)).collect()
 }
 
 /// The doctor's report, and whether an agent was expected but not running.
-pub struct Examination {
+pub struct Diagnosis {
     pub report: Report,
     pub agent_missing: bool,
 }
 
 /// Checks this machine against a configuration that no agent is using yet.
-pub async fn before_start(file: &Path, host: Option<&str>) -> Result<Examination> {
-    let definition = setup::load_definition(file)?;
-    let host = setup::pick_host(&definition, host)?;
+pub async fn check_before_start(file: &Path, host: Option<&str>) -> Result<Diagnosis> {
+    let config = setup::load_config(file)?;
+    let host = setup::pick_host(&config, host)?;
     let mut report = Report::default();
     report.good(
-        format!("{} is a valid config file for cluster {}", file.display(), definition.cluster),
+        format!("{} is a valid config file for cluster {}", file.display(), config.cluster),
         "the agent does not start with an invalid config file",
     );
-    let site = Site { file, definition: &definition, host, agent: None };
+    let site = Site { file, config: &config, host, agent: None };
     machine::check(&mut report, None);
     site.check(&mut report).await;
-    Ok(Examination { report, agent_missing: false })
+    Ok(Diagnosis { report, agent_missing: false })
 }
 
 /// Checks the agent that uses this run directory, and its environment.
-pub async fn running(run_dir: &Path) -> Result<Examination> {
+pub async fn check_running_agent(run_dir: &Path) -> Result<Diagnosis> {
     let mut report = Report::default();
-    let answer: Value = match client::ask(run_dir, "/status").await {
+    let answer: Value = match client::get(run_dir, "/status").await {
         Ok(answer) => answer,
         Err(Failure::NoAgent(why)) => {
             report.bad(
@@ -138,19 +136,19 @@ pub async fn running(run_dir: &Path) -> Result<Examination> {
                 ),
             );
             machine::check(&mut report, None);
-            machine::try_kernel(&mut report);
-            return Ok(Examination { report, agent_missing: true });
+            machine::check_kernel_features(&mut report);
+            return Ok(Diagnosis { report, agent_missing: true });
         }
         Err(Failure::Failed(why)) => {
             let restart = format!("run `systemctl restart {}`", names().unit);
             let advice = if geteuid().is_root() { &restart } else { "run this command as root" };
             report.bad("the agent does not respond", why, advice);
             machine::check(&mut report, None);
-            return Ok(Examination { report, agent_missing: false });
+            return Ok(Diagnosis { report, agent_missing: false });
         }
         Err(error) => return Err(error),
     };
-    report.sees = answer.get("sees").and_then(Value::as_object).cloned().unwrap_or_default();
+    report.probe_ages = answer.get("sees").and_then(Value::as_object).cloned().unwrap_or_default();
     let status: Status = serde_json::from_value(answer).map_err(|error| {
         failed!(
             "cannot parse the agent's reply: {error}; if the agent runs another version than this binary, \
@@ -159,6 +157,6 @@ pub async fn running(run_dir: &Path) -> Result<Examination> {
     })?;
     cluster::check(&mut report, &status);
     machine::check(&mut report, Some(&status));
-    definition::of_agent(&mut report, &status).await;
-    Ok(Examination { report, agent_missing: false })
+    config::check_running_agent(&mut report, &status).await;
+    Ok(Diagnosis { report, agent_missing: false })
 }

@@ -15,7 +15,7 @@ pub struct Owner {
     pub program: String,
     /// Whether the kernel passes each datagram's destination address to the process, or `None` if this cannot be
     /// determined.
-    pub learns_address: Option<bool>,
+    pub receives_destination: Option<bool>,
 }
 
 /// Returns the owners of these sockets, keyed by inode. Only root can see other users' processes.
@@ -36,8 +36,8 @@ pub fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, Owner> {
             let number = descriptor.file_name().to_str().and_then(|name| name.parse::<i32>().ok());
             let program =
                 fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default().trim().to_owned();
-            let learns_address = number.and_then(|number| learns_address(pid, number));
-            owners.insert(inode, Owner { pid, program, learns_address });
+            let receives_destination = number.and_then(|number| receives_destination(pid, number));
+            owners.insert(inode, Owner { pid, program, receives_destination });
             if owners.len() == inodes.len() {
                 return owners;
             }
@@ -47,8 +47,8 @@ pub fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, Owner> {
 }
 
 /// Whether a socket has an option that reports the destination of each datagram (ip(7), ipv6(7)).
-fn learns_address(pid: i32, descriptor: i32) -> Option<bool> {
-    let socket = borrow(pid, descriptor)?;
+fn receives_destination(pid: i32, descriptor: i32) -> Option<bool> {
+    let socket = duplicate_fd(pid, descriptor)?;
     let options = [
         (libc::IPPROTO_IP, libc::IP_PKTINFO),
         (libc::IPPROTO_IP, libc::IP_RECVORIGDSTADDR),
@@ -66,7 +66,7 @@ fn learns_address(pid: i32, descriptor: i32) -> Option<bool> {
 }
 
 /// Duplicates a socket descriptor from another process without affecting that process (pidfd_getfd(2)).
-fn borrow(pid: i32, descriptor: i32) -> Option<OwnedFd> {
+fn duplicate_fd(pid: i32, descriptor: i32) -> Option<OwnedFd> {
     let own = |number: libc::c_long| {
         let number = i32::try_from(number).ok().filter(|number| *number >= 0)?;
         // SAFETY: the kernel has just created this descriptor, and nothing else owns it.

@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use onemac_config::{Definition, Host};
+use onemac_config::{ClusterConfig, Host};
 
 use crate::control::messages::Status;
 
 /// The configured host that this machine is meant to run as.
 pub struct Site<'a> {
     pub file: &'a Path,
-    pub definition: &'a Definition,
+    pub config: &'a ClusterConfig,
     pub host: &'a Host,
     /// Status of the agent running as this host, if any.
     pub agent: Option<&'a Status>,

@@ -105,7 +105,7 @@ impl AntiEntropy {
     }
 
     /// Returns a future that completes if the gossip task terminates unexpectedly.
-    pub fn ended(&self) -> impl Future<Output = anyhow::Result<()>> + use<> {
+    pub fn terminated(&self) -> impl Future<Output = anyhow::Result<()>> + use<> {
         self.handle.termination_watcher()
     }
 }

@@ -20,13 +20,13 @@
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 
-use onemac_decisions::message::AUTHENTICATION;
+use onemac_decisions::message::AUTH_HEADER_LEN;
 
 use super::{Mac, is_authentic};
 use crate::config::secret::{Key, SecretId};
 
 /// Length of the header before the body, in bytes.
-pub const HEADER: usize = AUTHENTICATION;
+pub const HEADER: usize = AUTH_HEADER_LEN;
 const SIGNED: usize = 25;
 
 /// Maximum number of retired nonces remembered per sender. Each restart of the sender's agent retires one.
@@ -61,7 +61,7 @@ pub enum Verified<'a> {
     /// The datagram is authentic and has not been seen before.
     New(Kind, &'a [u8]),
     /// The datagram is authentic but predates this run or the handshake. The caller must reply with a greeting.
-    Greet,
+    NeedsGreeting,
     /// The datagram is authentic but is a duplicate or comes from an earlier run of the sender.
     Replay,
     /// The datagram was not signed with one of our keys for this pair of addresses.
@@ -87,7 +87,7 @@ struct Session {
     /// Replay window. Bit `i` is set if counter `newest - i` has been received.
     seen: u64,
     /// Secret that signed the peer's latest datagram.
-    spoke: Option<SecretId>,
+    last_secret: Option<SecretId>,
     /// Secrets that the peer accepts, in order of preference. Empty if it has not advertised them.
     accepts: Vec<SecretId>,
     /// Number of datagrams sent to the peer since the last greeting.
@@ -118,7 +118,7 @@ impl Authenticator {
     /// Returns the secrets that a peer uses and accepts.
     pub fn peer_secrets(&self, peer: SocketAddr) -> PeerSecrets {
         let known = self.sessions.get(&peer);
-        known.map(|p| PeerSecrets { last: p.spoke, accepts: p.accepts.clone() }).unwrap_or_default()
+        known.map(|p| PeerSecrets { last: p.last_secret, accepts: p.accepts.clone() }).unwrap_or_default()
     }
 
     /// Returns whether it is time to send the peer another greeting that advertises the accepted secrets.
@@ -127,7 +127,7 @@ impl Authenticator {
     }
 
     /// Returns whether the peer's nonce is known. Until it is, the peer accepts only greetings from us.
-    pub fn knows(&self, peer: SocketAddr) -> bool {
+    pub fn knows_peer(&self, peer: SocketAddr) -> bool {
         self.sessions.get(&peer).is_some_and(|p| p.nonce != 0)
     }
 
@@ -164,12 +164,12 @@ impl Authenticator {
     /// sender's nonce without assuming that the nonce is still current. It is never larger than `datagram`.
     pub fn sign_greeting(&mut self, to: SocketAddr, datagram: &[u8]) -> Vec<u8> {
         let theirs = datagram.get(1..9).map_or(0, number);
-        let key = self.key_of(to, datagram).unwrap_or(0);
+        let key = self.find_signing_key(to, datagram).unwrap_or(0);
         self.write(to, Kind::Hello, theirs, key, &[])
     }
 
     /// Returns the index of the key that signed a datagram from `from`, if it is one of ours.
-    fn key_of(&self, from: SocketAddr, datagram: &[u8]) -> Option<usize> {
+    fn find_signing_key(&self, from: SocketAddr, datagram: &[u8]) -> Option<usize> {
         let (header, body) = datagram.split_at_checked(HEADER)?;
         let found: Mac = header[SIGNED..].try_into().ok()?;
         let made_with =
@@ -179,26 +179,26 @@ impl Authenticator {
 
     /// Verifies a datagram received from `from`.
     pub fn verify<'a>(&mut self, from: SocketAddr, datagram: &'a [u8]) -> Verified<'a> {
-        let Some(key) = self.key_of(from, datagram) else { return Verified::Forged };
+        let Some(key) = self.find_signing_key(from, datagram) else { return Verified::Forged };
         let (header, body) = datagram.split_at(HEADER);
         let Some(kind) = Kind::from_byte(header[0]) else { return Verified::Forged };
         let [theirs, ours, counter] = [1, 9, 17].map(|at| number(&header[at..]));
         if ours != self.nonce {
-            return Verified::Greet;
+            return Verified::NeedsGreeting;
         }
         let session = self.sessions.entry(from).or_default();
         if session.retired.contains(&theirs) {
             return Verified::Replay;
         }
         if session.nonce != theirs {
-            session.begin(theirs);
+            session.restart(theirs);
         }
         if !session.accept(counter) {
             return Verified::Replay;
         }
         // Only the newest datagram updates this state, because a reordered one is out of date.
         if counter == session.newest {
-            session.spoke = Some(self.keys[key].id);
+            session.last_secret = Some(self.keys[key].id);
             if kind == Kind::Hello && !body.is_empty() {
                 session.accepts =
                     body.chunks_exact(4).map(|id| SecretId([id[0], id[1], id[2], id[3]])).collect();
@@ -210,7 +210,7 @@ impl Authenticator {
 
 impl Session {
     /// Resets the session for a new run of the peer and retires the previous nonce.
-    fn begin(&mut self, nonce: u64) {
+    fn restart(&mut self, nonce: u64) {
         if self.nonce != 0 {
             self.retired.push_back(self.nonce);
             if self.retired.len() > RETIRED_MAX {
@@ -219,13 +219,13 @@ impl Session {
         }
         (self.nonce, self.newest, self.seen) = (nonce, 0, 0);
         // The new run may use different secrets.
-        (self.spoke, self.accepts) = (None, Vec::new());
+        (self.last_secret, self.accepts) = (None, Vec::new());
     }
 
     /// Chooses the first key that the peer accepts. If that is unknown, tries each key in turn.
     fn choose(&self, keys: &[Key]) -> usize {
         let accepted = |key: &Key| match self.accepts.is_empty() {
-            true => Some(key.id) == self.spoke,
+            true => Some(key.id) == self.last_secret,
             false => self.accepts.contains(&key.id),
         };
         let turn = || self.sent as usize % keys.len().max(1);
@@ -291,7 +291,7 @@ mod tests {
     }
 
     /// Delivers a periodic greeting from A to B, like the one sent every second.
-    fn tell(a: &mut Authenticator, b: &mut Authenticator) {
+    fn send_greeting(a: &mut Authenticator, b: &mut Authenticator) {
         let hello = a.sign(b.me, Kind::Hello, b"");
         assert!(matches!(b.verify(a.me, &hello), Verified::New(Kind::Hello, _)));
     }
@@ -308,13 +308,13 @@ mod tests {
     fn greet(a: &mut Authenticator, b: &mut Authenticator) {
         let (at_a, at_b) = (a.me, b.me);
         let hello = a.sign(at_b, Kind::Hello, b"");
-        assert_eq!(b.verify(at_a, &hello), Verified::Greet);
+        assert_eq!(b.verify(at_a, &hello), Verified::NeedsGreeting);
         let answer = b.sign_greeting(at_a, &hello);
         assert_eq!(a.verify(at_b, &answer), Verified::New(Kind::Hello, b""));
-        assert!(a.knows(at_b));
+        assert!(a.knows_peer(at_b));
         let proof = a.sign(at_b, Kind::Hello, b"");
         assert!(matches!(b.verify(at_a, &proof), Verified::New(Kind::Hello, _)));
-        assert!(b.knows(at_a));
+        assert!(b.knows_peer(at_a));
     }
 
     #[test]
@@ -388,7 +388,7 @@ mod tests {
         assert_eq!(b.verify(a.me, &new), Verified::New(Kind::Report, b"new run"));
         assert_eq!(b.verify(a.me, &old), Verified::Replay);
         let mut b2 = Authenticator::new(keys(&[7]), b.me, 23);
-        assert_eq!(b2.verify(a.me, &new), Verified::Greet, "recorded before this run");
+        assert_eq!(b2.verify(a.me, &new), Verified::NeedsGreeting, "recorded before this run");
     }
 
     #[test]
@@ -398,19 +398,19 @@ mod tests {
         // A prefers the new secret but uses the old one until B accepts the new one.
         a.set_keys(keys(&[8, 7]));
         assert!(a.greeting_due(b.me));
-        tell(&mut a, &mut b);
+        send_greeting(&mut a, &mut b);
         assert!(!a.greeting_due(b.me));
         assert_eq!(b.peer_secrets(a.me).accepts, [key(8).id, key(7).id]);
         assert_eq!((report(&mut a, &mut b), report(&mut b, &mut a)), (7, 7));
         b.set_keys(keys(&[8, 7]));
         assert_eq!(report(&mut b, &mut a), 8, "A has said that it accepts it");
-        tell(&mut b, &mut a);
+        send_greeting(&mut b, &mut a);
         assert_eq!((report(&mut a, &mut b), report(&mut b, &mut a)), (8, 8));
         let recorded = a.sign(b.me, Kind::Report, b"recorded");
         b.set_keys(keys(&[8]));
         assert_eq!((report(&mut a, &mut b), report(&mut b, &mut a)), (8, 8));
         a.set_keys(keys(&[8]));
-        tell(&mut a, &mut b);
+        send_greeting(&mut a, &mut b);
         assert_eq!((report(&mut a, &mut b), report(&mut b, &mut a)), (8, 8));
         // A long-delayed datagram is not a replay, so it is accepted exactly once.
         assert_eq!(b.verify(a.me, &recorded), Verified::New(Kind::Report, b"recorded"));
@@ -425,7 +425,7 @@ mod tests {
         for set in [&[7, 8][..], &[8, 7], &[8, 7]] {
             a.set_keys(keys(set));
             b.set_keys(keys(set));
-            tell(&mut b, &mut a);
+            send_greeting(&mut b, &mut a);
             assert_eq!(b.verify(a.me, &old), Verified::Replay, "the window is the same");
         }
         let new = a.sign(b.me, Kind::Report, b"new");
@@ -454,7 +454,7 @@ mod tests {
                 .filter_map(|_| {
                     let hello = a.sign(at_b, Kind::Hello, b"");
                     let opened = b.verify(a.me, &hello);
-                    (opened == Verified::Greet).then(|| b.sign_greeting(a.me, &hello))
+                    (opened == Verified::NeedsGreeting).then(|| b.sign_greeting(a.me, &hello))
                 })
                 .collect();
             assert!(!answers.is_empty(), "{ours:?} {theirs:?}");
@@ -462,8 +462,8 @@ mod tests {
                 assert_eq!(answer.len(), HEADER, "a greeting is answered by no more");
                 assert!(matches!(a.verify(at_b, answer), Verified::New(..)));
             }
-            tell(&mut a, &mut b);
-            tell(&mut b, &mut a);
+            send_greeting(&mut a, &mut b);
+            send_greeting(&mut b, &mut a);
             assert_eq!(report(&mut a, &mut b), met, "{ours:?} {theirs:?}");
         }
     }

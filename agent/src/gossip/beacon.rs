@@ -23,8 +23,8 @@ const FRAME_MAX: usize = 1514;
 const BUFFER: usize = 8 << 20;
 /// Maximum number of frames read per batch, and the delay before the next batch if more are pending. These keep a flood
 /// from using a whole CPU.
-const TURN: usize = 256;
-const REST: Duration = Duration::from_millis(1);
+const BATCH_SIZE: usize = 256;
+const BATCH_DELAY: Duration = Duration::from_millis(1);
 
 /// Sends and receives broadcast messages on one interface.
 pub struct Beacon {
@@ -32,9 +32,9 @@ pub struct Beacon {
     /// The socket's reactor registration while the event loop is waiting for a frame.
     waiting: Option<AsyncFd<Readable>>,
     /// Time of the next scheduled read. Until then, incoming frames do not wake the event loop.
-    rest: Option<Time>,
+    paused_until: Option<Time>,
     /// Whether the socket has failed.
-    ended: bool,
+    failed: bool,
 }
 
 impl Beacon {
@@ -42,12 +42,12 @@ impl Beacon {
     pub fn open(index: u32) -> io::Result<Self> {
         let socket = PacketSocket::open(index, ETHERTYPE)?;
         socket.set_buffers(BUFFER);
-        Ok(Beacon { socket: Arc::new(socket), waiting: None, rest: None, ended: false })
+        Ok(Beacon { socket: Arc::new(socket), waiting: None, paused_until: None, failed: false })
     }
 
     /// Returns whether this beacon is bound to the given interface and is still receiving its frames.
-    pub fn is_on(&self, index: u32) -> bool {
-        self.socket.is_on(index) && !self.ended
+    pub fn is_bound_to(&self, index: u32) -> bool {
+        self.socket.is_bound_to(index) && !self.failed
     }
 
     /// Sends a message as one frame per accepted secret. Succeeds if at least one frame was sent.
@@ -58,19 +58,19 @@ impl Beacon {
 
     /// Returns the time of the next read, given the caller's batching delay `pause`. Returns `None` if no read is
     /// scheduled and [`Self::wait`] signals new frames instead.
-    pub fn due(&self, now: Time, pause: Duration) -> Option<Time> {
-        Some(self.rest?.min(now + pause.max(REST)))
+    pub fn next_read(&self, now: Time, pause: Duration) -> Option<Time> {
+        Some(self.paused_until?.min(now + pause.max(BATCH_DELAY)))
     }
 
     /// Waits for a frame. Never completes while a read is already scheduled.
     pub async fn wait(&mut self) {
-        if self.rest.is_some() || self.ended {
+        if self.paused_until.is_some() || self.failed {
             // Deregister the socket so that frames arriving in the meantime do not wake the event loop.
             self.waiting = None;
             return std::future::pending().await;
         }
         if let Err(error) = self.frame().await {
-            self.end(&error);
+            self.mark_failed(&error);
         }
     }
 
@@ -93,27 +93,27 @@ impl Beacon {
     /// up for each frame costs more than reading it.
     pub fn read(&mut self, now: Time, pause: Duration) -> Vec<Vec<u8>> {
         let mut frames = Vec::new();
-        if self.ended {
+        if self.failed {
             return frames;
         }
-        let has_rested = self.rest.take().is_some();
-        match turn(&self.socket, &mut frames) {
+        let has_rested = self.paused_until.take().is_some();
+        match read_batch(&self.socket, &mut frames) {
             Ok(true) if has_rested || pause.is_zero() => {}
-            Ok(true) => self.rest = Some(now + pause),
-            Ok(false) => self.rest = Some(now + REST),
-            Err(error) => self.end(&error),
+            Ok(true) => self.paused_until = Some(now + pause),
+            Ok(false) => self.paused_until = Some(now + BATCH_DELAY),
+            Err(error) => self.mark_failed(&error),
         }
         frames
     }
 
     /// Cancels the batching delay because no more frames are expected.
-    pub fn end_pause(&mut self) {
-        self.rest = None;
+    pub fn cancel_delay(&mut self) {
+        self.paused_until = None;
     }
 
-    fn end(&mut self, error: &io::Error) {
+    fn mark_failed(&mut self, error: &io::Error) {
         tracing::warn!("layer 2 heartbeats on the VIP interface have stopped: {error}");
-        self.ended = true;
+        self.failed = true;
     }
 }
 
@@ -127,10 +127,10 @@ impl AsRawFd for Readable {
 }
 
 /// Reads pending frames up to the batch limit. Returns `true` if the socket was drained.
-fn turn(socket: &PacketSocket, frames: &mut Vec<Vec<u8>>) -> io::Result<bool> {
+fn read_batch(socket: &PacketSocket, frames: &mut Vec<Vec<u8>>) -> io::Result<bool> {
     let mut frame = [0; FRAME_MAX];
-    while frames.len() < TURN {
-        let Some(len) = socket.receive_now(&mut frame)? else { return Ok(true) };
+    while frames.len() < BATCH_SIZE {
+        let Some(len) = socket.try_receive(&mut frame)? else { return Ok(true) };
         frames.push(frame[..len].to_vec());
     }
     Ok(false)

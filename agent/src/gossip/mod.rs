@@ -8,10 +8,10 @@
 pub mod anti_entropy;
 pub mod auth;
 pub mod beacon;
+#[cfg(test)]
+mod compat_tests;
 pub mod peer_message;
 pub mod probe;
-#[cfg(test)]
-mod released;
 pub mod sealed;
 pub mod socket;
 

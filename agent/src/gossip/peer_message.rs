@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::sealed::Sealed;
 use crate::control::messages::{AdminCommand, VERSION};
-use crate::director::astray::Astray;
 use crate::director::changes::Changes;
+use crate::director::pinned::PinnedConnections;
 use crate::director::shares::Share;
 
 /// A list of the connections that are open on the sending host.
@@ -56,7 +56,8 @@ pub enum PeerMessage {
     /// All runtime changes that operators have made to real servers.
     RealServers(Changes),
     /// Connections whose real server the receiver could not determine on its own. Requires protocol version 8.
-    Astray(Astray),
+    #[serde(rename = "Astray")]
+    PinnedConnections(PinnedConnections),
     /// Connection and traffic counts for each real server, as forwarded by the sender. Requires protocol version 8.
     Shares(Vec<Share>),
     /// An encrypted `Command` or `Reply`. Requires protocol version 9.

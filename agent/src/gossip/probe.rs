@@ -125,7 +125,7 @@ fn header6(from: Ipv6Addr, to: Ipv6Addr, length: u16) -> Vec<u8> {
 }
 
 /// Returns whether a frame looks like a probe.
-pub fn is_one(frame: &[u8]) -> bool {
+pub fn is_probe(frame: &[u8]) -> bool {
     match frame.get(12..14) {
         Some([0x08, 0x00]) => frame.get(14) == Some(&0x46),
         Some([0x86, 0xdd]) => frame.get(20) == Some(&IPPROTO_DSTOPTS),
@@ -186,7 +186,7 @@ mod tests {
         for (from, to) in [("192.0.2.1", "192.0.2.53"), ("2001:db8::1", "2001:db8::53")] {
             let frame = frame(macs, from.parse().unwrap(), to.parse().unwrap(), 7946, b"said").unwrap();
             assert_eq!(frame[..12], [3, 3, 3, 3, 3, 3, 2, 2, 2, 2, 2, 2]);
-            assert!(is_one(&frame));
+            assert!(is_probe(&frame));
             let length = match from.contains(':') {
                 true => 40 + u16::from_be_bytes([frame[18], frame[19]]),
                 false => u16::from_be_bytes([frame[16], frame[17]]),
@@ -194,7 +194,7 @@ mod tests {
             assert_eq!(usize::from(length), frame.len() - ETHERNET);
             assert!(frame.ends_with(b"said"));
         }
-        assert!(!is_one(&[0; 60]));
+        assert!(!is_probe(&[0; 60]));
         assert_eq!(frame(macs, [192, 0, 2, 1].into(), Ipv6Addr::LOCALHOST.into(), 1, b""), None);
     }
 }

@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn only_the_same_secret_decrypts_an_unmodified_message() {
-        let command = AdminCommand::Apply { definition: "password: hunter2".into(), force: false };
+        let command = AdminCommand::Apply { config: "password: hunter2".into(), force: false };
         let message = PeerMessage::Command { id: 7, command };
         let mut sealed = Sealed::new(&message, &[1; 32]).unwrap();
         assert!(!PeerMessage::Sealed(sealed.clone()).encode().windows(7).any(|bytes| bytes == b"hunter2"));

@@ -35,10 +35,10 @@ const RECEIVE_BUFFER: usize = 8 << 20;
 /// Maximum number of datagrams read per batch. If more are pending, the reader sleeps before the next batch, so a flood
 /// uses at most about half a CPU and the event loop can run in between. A normal round in the largest cluster fits in
 /// one batch.
-const TURN: usize = 512;
+const BATCH_SIZE: usize = 512;
 /// Maximum number of bytes read per batch. Verifying one large datagram takes as long as verifying fifty small ones.
-const TURN_BYTES: usize = 1 << 20;
-const REST: Duration = Duration::from_millis(1);
+const BATCH_BYTES: usize = 1 << 20;
+const BATCH_DELAY: Duration = Duration::from_millis(1);
 
 /// Minimum interval between two greetings to a host. Any greeting starts a handshake with the host's current run,
 /// regardless of which datagram triggered it, so a flood of replayed datagrams cannot delay the handshake.
@@ -110,7 +110,7 @@ pub struct GossipSocket {
     limits: Mutex<HashMap<SocketAddr, Limits>>,
     peers: RwLock<HashMap<SocketAddr, String>>,
     /// Address of the most recent sender that is not a configured host.
-    stranger: Mutex<Option<SocketAddr>>,
+    last_unknown_sender: Mutex<Option<SocketAddr>>,
     /// Datagram counters shown to the operator.
     pub counts: Counts,
 }
@@ -119,11 +119,11 @@ pub struct GossipSocket {
 #[derive(Default)]
 struct Limits {
     greeted: Option<Time>,
-    told: Option<Time>,
+    reported: Option<Time>,
 }
 
 /// Returns whether `interval` has elapsed since `last`. If so, sets `last` to the current time.
-fn may(last: &mut Option<Time>, interval: Duration) -> bool {
+fn check_rate_limit(last: &mut Option<Time>, interval: Duration) -> bool {
     let now = clock::now();
     let may = last.is_none_or(|at| now.since(at) >= interval);
     if may {
@@ -148,8 +148,8 @@ impl GossipSocket {
         let authenticator = Mutex::new(Authenticator::new(keys, me, nonce));
         let peers = RwLock::new(peers);
         let limits = Mutex::default();
-        let (stranger, counts) = (Mutex::default(), Counts::default());
-        Ok(Arc::new(GossipSocket { me, socket, authenticator, limits, peers, stranger, counts }))
+        let (last_unknown_sender, counts) = (Mutex::default(), Counts::default());
+        Ok(Arc::new(GossipSocket { me, socket, authenticator, limits, peers, last_unknown_sender, counts }))
     }
 
     /// Sends `body` to `to`, or a greeting instead if the handshake is not complete. Returns whether a datagram was
@@ -163,7 +163,7 @@ impl GossipSocket {
         }
         let (greeting, datagram) = {
             let mut authenticator = self.authenticator.lock();
-            match authenticator.knows(to) {
+            match authenticator.knows_peer(to) {
                 true => {
                     let greeting =
                         authenticator.greeting_due(to).then(|| authenticator.sign(to, Kind::Hello, &[]));
@@ -173,9 +173,9 @@ impl GossipSocket {
             }
         };
         if let Some(greeting) = greeting {
-            self.put(to, &greeting);
+            self.try_send(to, &greeting);
         }
-        self.put(to, &datagram)
+        self.try_send(to, &datagram)
     }
 
     /// Replaces the keys.
@@ -201,8 +201,8 @@ impl GossipSocket {
     }
 
     /// Returns the address of the most recent sender that is not a configured host.
-    pub fn stranger(&self) -> Option<SocketAddr> {
-        *self.stranger.lock()
+    pub fn last_unknown_sender(&self) -> Option<SocketAddr> {
+        *self.last_unknown_sender.lock()
     }
 
     /// Replaces the set of peers.
@@ -220,8 +220,8 @@ impl GossipSocket {
                 if let Err(error) = this.socket.readable().await {
                     tracing::debug!(%error, "gossip socket");
                 }
-                if !this.turn(&mut buffer, &queue) {
-                    tokio::time::sleep(REST).await;
+                if !this.read_batch(&mut buffer, &queue) {
+                    tokio::time::sleep(BATCH_DELAY).await;
                 }
             }
         });
@@ -229,14 +229,14 @@ impl GossipSocket {
     }
 
     /// Reads pending datagrams up to the batch limit. Returns `true` if the socket was drained.
-    fn turn(&self, buffer: &mut [u8], queue: &mpsc::Sender<Incoming>) -> bool {
+    fn read_batch(&self, buffer: &mut [u8], queue: &mpsc::Sender<Incoming>) -> bool {
         let mut bytes = 0;
-        for _ in 0..TURN {
+        for _ in 0..BATCH_SIZE {
             match self.socket.try_recv_from(buffer) {
                 Ok((len, from)) => {
                     self.receive(from, &buffer[..len], queue);
                     bytes += len;
-                    if bytes >= TURN_BYTES {
+                    if bytes >= BATCH_BYTES {
                         break;
                     }
                 }
@@ -252,12 +252,12 @@ impl GossipSocket {
         let peers = self.peers.read();
         let Some(host) = peers.get(&from) else {
             self.counts.unknown.fetch_add(1, Ordering::Relaxed);
-            *self.stranger.lock() = Some(from);
+            *self.last_unknown_sender.lock() = Some(from);
             return;
         };
         let greeting = {
             let mut authenticator = self.authenticator.lock();
-            let met = authenticator.knows(from);
+            let met = authenticator.knows_peer(from);
             match authenticator.verify(from, datagram) {
                 Verified::New(kind, body) => {
                     self.counts.accepted.fetch_add(1, Ordering::Relaxed);
@@ -265,9 +265,11 @@ impl GossipSocket {
                     // Acknowledge the first authentic datagram of a run, so that the peer knows it arrived.
                     (!met).then(|| authenticator.sign(from, Kind::Hello, &[]))
                 }
-                Verified::Greet => {
-                    let may_greet =
-                        may(&mut self.limits.lock().entry(from).or_default().greeted, GREETING_INTERVAL);
+                Verified::NeedsGreeting => {
+                    let may_greet = check_rate_limit(
+                        &mut self.limits.lock().entry(from).or_default().greeted,
+                        GREETING_INTERVAL,
+                    );
                     may_greet.then(|| authenticator.sign_greeting(from, datagram))
                 }
                 Verified::Replay => {
@@ -276,7 +278,10 @@ impl GossipSocket {
                 }
                 Verified::Forged => {
                     self.counts.forged.fetch_add(1, Ordering::Relaxed);
-                    if may(&mut self.limits.lock().entry(from).or_default().told, UNAUTHENTICATED_INTERVAL) {
+                    if check_rate_limit(
+                        &mut self.limits.lock().entry(from).or_default().reported,
+                        UNAUTHENTICATED_INTERVAL,
+                    ) {
                         let _ = queue.try_send(Incoming::Unauthenticated(host.clone()));
                     }
                     None
@@ -284,7 +289,7 @@ impl GossipSocket {
             }
         };
         if let Some(greeting) = greeting {
-            self.put(from, &greeting);
+            self.try_send(from, &greeting);
         }
     }
 
@@ -312,7 +317,7 @@ impl GossipSocket {
 
     /// Sends a datagram without blocking, and drops it if the send buffer is full. Datagrams for hosts whose MAC
     /// address does not resolve can fill the buffer for seconds, and the event loop must not wait for them.
-    fn put(&self, to: SocketAddr, datagram: &[u8]) -> bool {
+    fn try_send(&self, to: SocketAddr, datagram: &[u8]) -> bool {
         match self.socket.try_send_to(datagram, to) {
             Ok(_) => {
                 self.counts.sent.fetch_add(1, Ordering::Relaxed);

@@ -12,7 +12,7 @@ pub fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
 
 /// Returns the addresses of the given interface, or of all interfaces if `None`. The result is empty if they cannot be
 /// listed.
-pub fn of(device: Option<&str>) -> impl Iterator<Item = IpAddr> {
+pub fn list(device: Option<&str>) -> impl Iterator<Item = IpAddr> {
     let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
     all.filter(move |it| device.is_none_or(|name| it.interface_name == name))
         .filter_map(|it| ip(&it.address?))

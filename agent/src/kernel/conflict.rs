@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use nix::libc;
 use nix::net::if_::if_nametoindex;
-use onemac_rules::{MacAddr, Wanted};
+use onemac_rules::{DesiredState, MacAddr};
 
-use super::discovery::{announcement, answer, question, with_router_flag};
+use super::discovery::{address_probe, announcement, parse_reply, with_router_flag};
 use super::packet::PacketSocket;
 use super::packet_filter::{ADVERTISEMENT, arp_or_icmpv6};
 use crate::util::error::{Failure, Result};
@@ -27,9 +27,9 @@ const LENGTH: usize = 2048;
 
 /// Fails if a machine outside the cluster responds for one of the VIPs. Otherwise returns the hardware address of a
 /// machine that responds with the cluster MAC, if there is one.
-pub async fn refuse_address_conflict(wanted: &Wanted) -> Result<Option<MacAddr>> {
+pub async fn ensure_no_address_conflict(wanted: &DesiredState) -> Result<Option<MacAddr>> {
     let holders = holders(wanted).await?;
-    holders.other_machine(wanted).map_or(Ok(holders.with_cluster_mac), |what| Err(Failure::failed(what)))
+    holders.describe_conflict(wanted).map_or(Ok(holders.with_cluster_mac), |what| Err(Failure::failed(what)))
 }
 
 /// The machines that respond to probes for the VIPs.
@@ -41,37 +41,37 @@ struct Holders {
     with_cluster_mac: Option<MacAddr>,
 }
 
-async fn holders(wanted: &Wanted) -> Result<Holders> {
+async fn holders(wanted: &DesiredState) -> Result<Holders> {
     let asked = wanted.clone();
-    let found = tokio::task::spawn_blocking(move || ask(&asked)).await;
-    let (device, advice) = (&wanted.device, "this needs root, or CAP_NET_ADMIN and CAP_NET_RAW");
+    let found = tokio::task::spawn_blocking(move || probe_vips(&asked)).await;
+    let (device, advice) = (&wanted.interface, "this needs root, or CAP_NET_ADMIN and CAP_NET_RAW");
     let cannot = |e| failed!("cannot check for duplicate VIPs on {device}: {e}; {advice}");
     found.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(cannot)
 }
 
 /// Returns a description of the foreign machine that responds for a VIP, if there is one. Returns an error if the
 /// probes cannot be sent.
-pub async fn other_machine(wanted: &Wanted) -> Result<Option<String>> {
-    Ok(holders(wanted).await?.other_machine(wanted))
+pub async fn describe_conflict(wanted: &DesiredState) -> Result<Option<String>> {
+    Ok(holders(wanted).await?.describe_conflict(wanted))
 }
 
 impl Holders {
-    fn other_machine(&self, wanted: &Wanted) -> Option<String> {
+    fn describe_conflict(&self, wanted: &DesiredState) -> Option<String> {
         let (vip, mac) = self.others.first_key_value()?;
         Some(format!(
             "VIP {vip} is already used by {mac} on {}, which is either a machine outside the cluster or a host with a \
              different `mac` setting (this cluster uses {}); remove the address there first",
-            wanted.device, wanted.cluster_mac
+            wanted.interface, wanted.cluster_mac
         ))
     }
 }
 
 /// Sends gratuitous ARP and unsolicited neighbour advertisements that map the VIPs to the cluster MAC.
-pub async fn announce(wanted: Wanted) -> Result<()> {
+pub async fn announce(wanted: DesiredState) -> Result<()> {
     let announce = move || {
-        let socket = PacketSocket::open(if_nametoindex(wanted.device.as_str())?, 0)?;
+        let socket = PacketSocket::open(if_nametoindex(wanted.interface.as_str())?, 0)?;
         let frame = |vip: &IpAddr| {
-            with_router_flag(announcement(wanted.device_mac, *vip, wanted.cluster_mac)?, wanted.router)
+            with_router_flag(announcement(wanted.interface_mac, *vip, wanted.cluster_mac)?, wanted.router)
         };
         wanted.vips.iter().filter_map(frame).try_for_each(|frame| socket.send(&frame))
     };
@@ -81,12 +81,12 @@ pub async fn announce(wanted: Wanted) -> Result<()> {
 }
 
 /// Sends the probes and blocks while collecting the replies.
-fn ask(wanted: &Wanted) -> io::Result<Holders> {
-    let socket = open(if_nametoindex(wanted.device.as_str())?)?;
+fn probe_vips(wanted: &DesiredState) -> io::Result<Holders> {
+    let socket = open(if_nametoindex(wanted.interface.as_str())?)?;
     let mut found = Holders::default();
     for _ in 0..PROBES {
         for vip in &wanted.vips {
-            socket.send(&question(wanted.device_mac, *vip).unwrap_or_default())?;
+            socket.send(&address_probe(wanted.interface_mac, *vip).unwrap_or_default())?;
         }
         listen(&socket, wanted, &mut found)?;
     }
@@ -98,10 +98,10 @@ fn ask(wanted: &Wanted) -> io::Result<Holders> {
 fn open(index: u32) -> io::Result<PacketSocket> {
     let program = arp_or_icmpv6(None, ADVERTISEMENT, LENGTH as u32);
     // An `ETH_P_ALL` socket receives frames before this host's own rules see them.
-    PacketSocket::open_for(index, libc::ETH_P_ALL as u16, &program)
+    PacketSocket::open_with_filter(index, libc::ETH_P_ALL as u16, &program)
 }
 
-fn listen(socket: &PacketSocket, wanted: &Wanted, found: &mut Holders) -> io::Result<()> {
+fn listen(socket: &PacketSocket, wanted: &DesiredState, found: &mut Holders) -> io::Result<()> {
     let until = Instant::now() + WAIT;
     let mut buffer = [0; LENGTH];
     loop {
@@ -110,7 +110,7 @@ fn listen(socket: &PacketSocket, wanted: &Wanted, found: &mut Holders) -> io::Re
             return Ok(());
         }
         let Some(len) = socket.receive(&mut buffer, left)? else { continue };
-        let answer = answer(&buffer[..len]).filter(|(vip, _)| wanted.vips.contains(vip));
+        let answer = parse_reply(&buffer[..len]).filter(|(vip, _)| wanted.vips.contains(vip));
         match answer {
             Some((_, mac)) if mac == wanted.cluster_mac => {
                 found.with_cluster_mac = buffer[6..].first_chunk().copied().map(MacAddr);
@@ -152,7 +152,7 @@ mod tests {
                 let mut frame = [0; LENGTH];
                 let next = || {
                     let length = near.receive(&mut frame, Duration::from_secs(5)).unwrap()?;
-                    Some(answer(&frame[..length]))
+                    Some(parse_reply(&frame[..length]))
                 };
                 assert_eq!(std::iter::from_fn(next).flatten().next(), Some((vip.ip(), other)));
             }

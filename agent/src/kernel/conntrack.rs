@@ -12,13 +12,13 @@ use crate::control::messages::Conntrack;
 use crate::observe::warnings::Warnings;
 use crate::util::error::Result;
 
-const EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of table checks between reads of the boot file, and the maximum number of bytes read from it.
 const BOOT_FILE_EVERY: u64 = 60;
 const BOOT_FILE_MAX: u64 = 16 << 20;
 /// Table usage, in percent, at which the warning is raised and below which it is cleared.
 const NEARLY_FULL: u64 = 90;
-const ROOM_AGAIN: u64 = 80;
+const CLEAR_THRESHOLD: u64 = 80;
 
 /// Keys of the warnings for a nearly full table and for rules in the boot file.
 const TABLE: &str = "conntrack";
@@ -33,7 +33,7 @@ pub fn table() -> Option<Conntrack> {
 }
 
 /// Logs at startup that connection tracking is enabled and which services need it.
-pub fn tell(followed: &[String]) {
+pub fn log_tracked_services(followed: &[String]) {
     if followed.is_empty() {
         return;
     }
@@ -50,12 +50,12 @@ pub fn tell(followed: &[String]) {
 pub fn watch(warnings: Warnings) -> Result<()> {
     let checks = move || {
         for check in 0u64.. {
-            judge(table(), &warnings);
+            check_usage(table(), &warnings);
             if check.is_multiple_of(BOOT_FILE_EVERY) {
                 let text = boot_text(Path::new(NFTABLES_CONF));
-                judge_boot_file(text.is_ok_and(|text| holds_our_rules(&text)), &warnings);
+                update_boot_file_warning(text.is_ok_and(|text| contains_our_rules(&text)), &warnings);
             }
-            thread::sleep(EVERY);
+            thread::sleep(CHECK_INTERVAL);
         }
     };
     crate::util::runtime::thread("conntrack", checks).map(drop)
@@ -71,7 +71,7 @@ fn boot_text(path: &Path) -> io::Result<String> {
     Ok(text)
 }
 
-fn judge(table: Option<Conntrack>, warnings: &Warnings) {
+fn check_usage(table: Option<Conntrack>, warnings: &Warnings) {
     let Some(Conntrack { count, max }) = table.filter(|table| table.max > 0) else { return };
     let advice = "raise the sysctl net.netfilter.nf_conntrack_max, or set `track: never` for busy services; until \
          then, `onemac drain` sends new clients to the other hosts (`conntrack -S` counts the drops)";
@@ -81,18 +81,18 @@ fn judge(table: Option<Conntrack>, warnings: &Warnings) {
     } else if count * 100 >= max * NEARLY_FULL {
         let what = format!("the conntrack table is nearly full (limit: {max} entries)");
         warnings.raise(TABLE, what, advice);
-    } else if count * 100 < max * ROOM_AGAIN {
+    } else if count * 100 < max * CLEAR_THRESHOLD {
         warnings.clear(TABLE);
     }
 }
 
 /// Returns whether an `nft -f` script creates the agent's netdev table.
-fn holds_our_rules(text: &str) -> bool {
+fn contains_our_rules(text: &str) -> bool {
     let table = format!("table netdev {}", onemac_rules::TABLE);
     text.lines().any(|line| line.trim_start().strip_prefix(&table).is_some_and(|rest| !rest.starts_with('_')))
 }
 
-fn judge_boot_file(saved: bool, warnings: &Warnings) {
+fn update_boot_file_warning(saved: bool, warnings: &Warnings) {
     let what = saved.then(|| format!("{NFTABLES_CONF} contains a saved copy of onemac's nftables tables"));
     let advice = "remove the tables `netdev onemac`, `inet onemac` and `arp onemac` from the file; if their \
          interfaces do not exist yet at boot, Linux 6.1 and 6.12 reject the whole file, including this \
@@ -110,7 +110,7 @@ mod tests {
     fn warns_about_full_table_until_usage_drops() {
         let warnings = Warnings::default();
         let told = |count| {
-            judge(Some(Conntrack { count, max: 1000 }), &warnings);
+            check_usage(Some(Conntrack { count, max: 1000 }), &warnings);
             warnings.list().into_iter().next().map(|warning| warning.what).unwrap_or_default()
         };
         assert_eq!(told(899), "");
@@ -120,7 +120,7 @@ mod tests {
         assert!(told(950).contains("nearly full"));
         assert!(told(801).contains("nearly full"));
         assert_eq!(told(799), "");
-        judge(None, &warnings);
+        check_usage(None, &warnings);
         assert_eq!(warnings.list(), []);
     }
 
@@ -132,13 +132,13 @@ mod tests {
         assert_eq!(boot_text(&path).unwrap(), "");
         fs::remove_file(&path).unwrap();
         fs::write(&path, "table netdev onemac {\n}\n").unwrap();
-        assert!(holds_our_rules(&boot_text(&path).unwrap()));
+        assert!(contains_our_rules(&boot_text(&path).unwrap()));
     }
 
     #[test]
     fn boot_file_advice_lists_all_tables() {
         let warnings = Warnings::default();
-        judge_boot_file(true, &warnings);
+        update_boot_file_warning(true, &warnings);
         let advice = warnings.list().remove(0).advice;
         for table in ["`netdev onemac`", "`inet onemac`", "`arp onemac`"] {
             assert!(advice.contains(table), "{table}: {advice}");
@@ -154,7 +154,7 @@ mod tests {
             ("# table netdev onemac {\n", false),
             ("table netdev onemac_notes {\n}\n", false),
         ] {
-            assert_eq!(holds_our_rules(text), ours, "{text}");
+            assert_eq!(contains_our_rules(text), ours, "{text}");
         }
     }
 }

@@ -24,11 +24,11 @@ const SOURCE: u8 = 1;
 const TARGET: u8 = 2;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 /// A multicast group that no machine joins. The group ID spells "onemac".
-const NOBODY: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0x6f6e, 0x656d, 0x6163);
+const UNUSED_GROUP: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0x6f6e, 0x656d, 0x6163);
 
 /// Builds an ARP probe (RFC 5227, 2.1.1) or a neighbour solicitation from the unspecified address (RFC 4862, 5.4.2). It
 /// has no sender IP address, so it does not change any neighbour cache.
-pub fn question(from: MacAddr, vip: IpAddr) -> Option<Vec<u8>> {
+pub fn address_probe(from: MacAddr, vip: IpAddr) -> Option<Vec<u8>> {
     match vip {
         IpAddr::V4(vip) => arp_request(from, (from, Ipv4Addr::UNSPECIFIED), vip),
         IpAddr::V6(vip) => solicitation(from, vip),
@@ -36,11 +36,11 @@ pub fn question(from: MacAddr, vip: IpAddr) -> Option<Vec<u8>> {
 }
 
 /// The MAC and IP address of a request's sender or receiver.
-pub type End = (MacAddr, IpAddr);
+pub type Endpoint = (MacAddr, IpAddr);
 
 /// Builds an ARP request or neighbour solicitation from a client that has an IP address. It is unicast to `of` if the
 /// target's MAC is known, and broadcast or multicast otherwise.
-pub fn request((mac, own): End, asked: IpAddr, of: Option<MacAddr>) -> Option<Vec<u8>> {
+pub fn request((mac, own): Endpoint, asked: IpAddr, of: Option<MacAddr>) -> Option<Vec<u8>> {
     let mut frame = match (own, asked) {
         (IpAddr::V4(own), IpAddr::V4(asked)) => arp_request(mac, (mac, own), asked)?,
         (IpAddr::V6(own), IpAddr::V6(asked)) => {
@@ -57,7 +57,7 @@ pub fn request((mac, own): End, asked: IpAddr, of: Option<MacAddr>) -> Option<Ve
 
 /// Builds the reply to an ARP request or neighbour solicitation for a VIP, as the kernel would for this host's slices.
 /// `from` is the sender's own MAC address.
-pub fn reply(from: MacAddr, (vip, mac): (IpAddr, MacAddr), (asker, to): End) -> Option<Vec<u8>> {
+pub fn reply(from: MacAddr, (vip, mac): (IpAddr, MacAddr), (asker, to): Endpoint) -> Option<Vec<u8>> {
     match (vip, to) {
         (IpAddr::V4(vip), IpAddr::V4(to)) => {
             let mut frame = arp_request(from, (mac, vip), to)?;
@@ -89,15 +89,15 @@ pub fn reply(from: MacAddr, (vip, mac): (IpAddr, MacAddr), (asker, to): End) -> 
 
 /// Builds an unsolicited test reply for the other hosts. If it does not arrive, replies to clients do not arrive
 /// either. `own` is one of the sender's addresses, so that the receiver's kernel ignores the frame.
-pub fn proof((from, own): End, vip: IpAddr, mac: MacAddr) -> Option<Vec<u8>> {
-    let to = if vip.is_ipv6() { NOBODY.into() } else { own };
+pub fn test_reply((from, own): Endpoint, vip: IpAddr, mac: MacAddr) -> Option<Vec<u8>> {
+    let to = if vip.is_ipv6() { UNUSED_GROUP.into() } else { own };
     let mut frame = reply(from, (vip, mac), (MacAddr([0xff; 6]), to))?;
     frame[..6].fill(0xff);
     Some(frame)
 }
 
 /// Parses an ARP request or neighbour solicitation. Returns the sender and the target address.
-pub fn asked(frame: &[u8]) -> Option<(End, IpAddr)> {
+pub fn parse_request(frame: &[u8]) -> Option<(Endpoint, IpAddr)> {
     let ethernet = EthernetPacket::new(frame)?;
     let asker = MacAddr(ethernet.get_source().octets());
     if ethernet.get_ethertype() == EtherTypes::Arp {
@@ -204,7 +204,7 @@ fn icmpv6(from: MacAddr, (sender, to): (Ipv6Addr, Ipv6Addr), message: &mut [u8])
 }
 
 /// Parses an ARP packet or neighbour advertisement. Returns the advertised IP and MAC address.
-pub fn answer(frame: &[u8]) -> Option<(IpAddr, MacAddr)> {
+pub fn parse_reply(frame: &[u8]) -> Option<(IpAddr, MacAddr)> {
     let ethernet = EthernetPacket::new(frame)?;
     if ethernet.get_ethertype() == EtherTypes::Arp {
         let arp = ArpPacket::new(ethernet.payload())?;
@@ -239,7 +239,7 @@ fn target_mac(mut options: &[u8]) -> Option<[u8; 6]> {
 
 #[cfg(test)]
 mod tests {
-    use onemac_testkit::damage::{self, Samples};
+    use onemac_testkit::fuzz::{self, Samples};
 
     use super::*;
 
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn arp_probe_has_no_sender_address() {
-        let frame = question(MINE, VIP4.into()).unwrap();
+        let frame = address_probe(MINE, VIP4.into()).unwrap();
         let arp = ArpPacket::new(&frame[ETHERNET..]).unwrap();
         assert_eq!(arp.get_sender_proto_addr(), Ipv4Addr::UNSPECIFIED);
         assert_eq!(arp.get_target_proto_addr(), VIP4);
@@ -258,10 +258,10 @@ mod tests {
     #[test]
     fn solicitation_targets_solicited_node_group() {
         let vip: Ipv6Addr = "2001:db8::53".parse().unwrap();
-        let frame = question(MINE, vip.into()).unwrap();
+        let frame = address_probe(MINE, vip.into()).unwrap();
         assert_eq!(frame[..6], [0x33, 0x33, 0xff, 0, 0, 0x53]);
         assert_eq!(frame.len(), 78);
-        assert_eq!(answer(&frame), None, "a question is no answer");
+        assert_eq!(parse_reply(&frame), None, "a question is no answer");
     }
 
     #[test]
@@ -270,7 +270,7 @@ mod tests {
         let vip6: Ipv6Addr = "2001:db8::53".parse().unwrap();
         for vip in [IpAddr::V4(VIP4), vip6.into()] {
             let frame = announcement(MINE, vip, cluster).unwrap();
-            assert_eq!(answer(&frame), Some((vip, cluster)));
+            assert_eq!(parse_reply(&frame), Some((vip, cluster)));
             assert_eq!(frame[6..12], MINE.0, "the switch must not learn where the cluster MAC is");
         }
         let frame = announcement(MINE, vip6.into(), cluster).unwrap();
@@ -296,18 +296,18 @@ mod tests {
             ends.map(|(own, vip)| (own.parse::<IpAddr>().unwrap(), vip.parse::<IpAddr>().unwrap()))
         {
             let question = request((asker, own), vip, None).unwrap();
-            assert_eq!(asked(&question), Some(((asker, own), vip)));
+            assert_eq!(parse_request(&question), Some(((asker, own), vip)));
             assert_ne!(question[..6], cluster.0);
             assert_eq!(request((asker, own), vip, Some(cluster)).unwrap()[..6], cluster.0);
             let reply = reply(MINE, (vip, cluster), (asker, own)).unwrap();
-            assert_eq!((answer(&reply), asked(&reply)), (Some((vip, cluster)), None));
+            assert_eq!((parse_reply(&reply), parse_request(&reply)), (Some((vip, cluster)), None));
             assert_eq!(
                 reply[..12],
                 [asker.0, MINE.0].concat(),
                 "the switch must not learn where the cluster MAC is"
             );
-            let proof = proof((MINE, own), vip, cluster).unwrap();
-            assert_eq!((answer(&proof), asked(&proof)), (Some((vip, cluster)), None));
+            let proof = test_reply((MINE, own), vip, cluster).unwrap();
+            assert_eq!((parse_reply(&proof), parse_request(&proof)), (Some((vip, cluster)), None));
             assert_eq!(proof[..12], [[0xff; 6], MINE.0].concat());
         }
         // A machine performing duplicate address detection (RFC 4862, 5.4.2) receives the reply through the all-nodes
@@ -319,28 +319,28 @@ mod tests {
 
     #[test]
     fn parses_arp_replies() {
-        let mut frame = question(MINE, Ipv4Addr::new(192, 0, 2, 9).into()).unwrap();
+        let mut frame = address_probe(MINE, Ipv4Addr::new(192, 0, 2, 9).into()).unwrap();
         let mut arp = MutableArpPacket::new(&mut frame[ETHERNET..]).unwrap();
         arp.set_operation(ArpOperations::Reply);
         arp.set_sender_proto_addr(VIP4);
-        assert_eq!(answer(&frame), Some((VIP4.into(), MINE)));
+        assert_eq!(parse_reply(&frame), Some((VIP4.into(), MINE)));
         for cut in 0..frame.len() {
-            let _ = answer(&frame[..cut]);
+            let _ = parse_reply(&frame[..cut]);
         }
     }
 
     #[test]
     fn damaged_frames_do_not_panic() {
         let vip: Ipv6Addr = "2001:db8::53".parse().unwrap();
-        let mut advert = question(MINE, vip.into()).unwrap();
+        let mut advert = address_probe(MINE, vip.into()).unwrap();
         advert[ETHERNET + IPV6] = Icmpv6Types::NeighborAdvert.0;
         // Append an eight-byte option.
         advert[ETHERNET + 5] += 8;
         advert.extend([2, 1, 2, 0, 0, 0, 0, 9]);
-        assert_eq!(answer(&advert), Some((vip.into(), MacAddr([2, 0, 0, 0, 0, 9]))));
-        let arp = question(MINE, VIP4.into()).unwrap();
-        damage::hand("answers for a shared address", &Samples::of([advert, arp]), |frame| {
-            let _ = (answer(frame), asked(frame));
+        assert_eq!(parse_reply(&advert), Some((vip.into(), MacAddr([2, 0, 0, 0, 0, 9]))));
+        let arp = address_probe(MINE, VIP4.into()).unwrap();
+        fuzz::fuzz_bytes("answers for a shared address", &Samples::new([advert, arp]), |frame| {
+            let _ = (parse_reply(frame), parse_request(frame));
         });
     }
 }

@@ -16,10 +16,10 @@ const ETH_GSTRING_LEN: usize = 32;
 /// Large receive offload, in which the NIC merges packets before the kernel sees them.
 pub const LRO: &str = "rx-lro";
 /// Layer 2 forwarding offload, in which the NIC delivers frames directly to macvlan interfaces.
-pub const TO_MACVLANS: &str = "l2-fwd-offload";
+pub const L2_FWD_OFFLOAD: &str = "l2-fwd-offload";
 
 /// Returns whether a NIC feature, named as in `ethtool -k`, is enabled. Returns `false` if the NIC does not report it.
-pub fn is_on(device: &str, feature: &str) -> bool {
+pub fn is_enabled(device: &str, feature: &str) -> bool {
     state(device, feature).unwrap_or(false)
 }
 
@@ -29,11 +29,11 @@ fn state(device: &str, feature: &str) -> Option<bool> {
     let mut info = [ETHTOOL_GSSET_INFO, 0, 0, 0, 0];
     let (low, high) = if cfg!(target_endian = "little") { (2, 3) } else { (3, 2) };
     (info[low], info[high]) = (1 << ETH_SS_FEATURES, 0);
-    ask(device, &mut info)?;
+    ethtool_ioctl(device, &mut info)?;
     let count = info[4] as usize;
     let mut names = vec![0; 3 + count * ETH_GSTRING_LEN / 4];
     names[..3].copy_from_slice(&[ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count as u32]);
-    ask(device, &mut names)?;
+    ethtool_ioctl(device, &mut names)?;
     let names: Vec<u8> = names[3..].iter().flat_map(|word| word.to_ne_bytes()).collect();
     let is_it = |name: &[u8]| name.split(|byte| *byte == 0).next() == Some(feature.as_bytes());
     let place = names.chunks(ETH_GSTRING_LEN).position(is_it)?;
@@ -41,13 +41,13 @@ fn state(device: &str, feature: &str) -> Option<bool> {
     let blocks = count.div_ceil(32);
     let mut features = vec![0; 2 + blocks * 4];
     features[..2].copy_from_slice(&[ETHTOOL_GFEATURES, blocks as u32]);
-    ask(device, &mut features)?;
+    ethtool_ioctl(device, &mut features)?;
     Some(features.get(2 + place / 32 * 4 + 2)? >> (place % 32) & 1 == 1)
 }
 
 /// Sends an ethtool request whose first word is the command. The kernel writes the reply into `words`, which must be
 /// large enough for it.
-fn ask(device: &str, words: &mut [u32]) -> Option<()> {
+fn ethtool_ioctl(device: &str, words: &mut [u32]) -> Option<()> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None).ok()?;
     // SAFETY: `ifreq` contains only integers and raw pointers, so all zeros is a valid value.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
@@ -73,7 +73,7 @@ mod tests {
     fn reads_loopback_features_by_name() {
         assert_eq!(state("lo", "loopback"), Some(true));
         assert_eq!(state("lo", LRO), Some(false));
-        assert_eq!(state("lo", TO_MACVLANS), Some(false));
+        assert_eq!(state("lo", L2_FWD_OFFLOAD), Some(false));
         assert_eq!(state("lo", "no-such-feature"), None);
         assert_eq!(state("nosuchdevice", LRO), None);
     }

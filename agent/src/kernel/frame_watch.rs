@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::PathState;
 use super::packet::PacketSocket;
-use super::packet_filter::{is, load, take};
+use super::packet_filter::{capture, jump_if_equal, load};
 use crate::observe::warnings::Warnings;
 use crate::util::clock;
 use crate::util::error::Result;
@@ -39,26 +39,26 @@ pub struct FrameWatch {
 
 /// Returns how long the link must be silent before the thread starts listening. Reports arrive once per heartbeat and
 /// may be slightly late.
-fn patience(heartbeat: Duration) -> Duration {
+fn silence_threshold(heartbeat: Duration) -> Duration {
     heartbeat * 3 / 2
 }
 
 impl FrameWatch {
     /// Returns the time of the last frame from another machine, if any.
-    pub fn heard(&self) -> Option<Time> {
+    pub fn last_frame_time(&self) -> Option<Time> {
         Some(Time(self.last.load(Ordering::Relaxed))).filter(|at| *at > Time::default())
     }
 
     /// Wakes the listener thread if no frame has arrived for a while. Call this once per heartbeat.
-    pub fn look(&self, now: Time) {
-        if now.since(Time(self.last.load(Ordering::Relaxed))) >= patience(self.heartbeat) {
+    pub fn wake_if_silent(&self, now: Time) {
+        if now.since(Time(self.last.load(Ordering::Relaxed))) >= silence_threshold(self.heartbeat) {
             self.listener.unpark();
         }
     }
 
     /// Records a frame from another host. Returns whether it should be reported, which is true for one frame per
     /// heartbeat.
-    pub fn is_news(&mut self, now: Time) -> bool {
+    pub fn record_frame(&mut self, now: Time) -> bool {
         self.last.store(now.0, Ordering::Relaxed);
         if now < self.due {
             return false;
@@ -77,8 +77,8 @@ pub fn open(
     warnings: &Warnings,
 ) -> Result<(FrameWatch, mpsc::Receiver<()>)> {
     let last = Arc::new(AtomicU64::new(0));
-    let (tell, frames) = mpsc::channel(1);
-    let listener = Listener { path, heartbeat, last: Arc::clone(&last), tell, warnings: warnings.clone() };
+    let (notify, frames) = mpsc::channel(1);
+    let listener = Listener { path, heartbeat, last: Arc::clone(&last), notify, warnings: warnings.clone() };
     let listener = crate::util::runtime::thread("frame-watch", move || listener.listen())?;
     Ok((FrameWatch { heartbeat, last, due: Time::default(), listener }, frames))
 }
@@ -87,15 +87,15 @@ struct Listener {
     path: watch::Receiver<PathState>,
     heartbeat: Duration,
     last: Arc<AtomicU64>,
-    tell: mpsc::Sender<()>,
+    notify: mpsc::Sender<()>,
     warnings: Warnings,
 }
 
 impl Listener {
     fn listen(self) {
-        while !self.tell.is_closed() {
+        while !self.notify.is_closed() {
             let quiet = clock::now().since(Time(self.last.load(Ordering::Relaxed)));
-            if quiet < patience(self.heartbeat) {
+            if quiet < silence_threshold(self.heartbeat) {
                 thread::park();
                 continue;
             }
@@ -104,10 +104,10 @@ impl Listener {
                 Ok(heard) => {
                     self.warnings.clear(WARNING);
                     if heard {
-                        let _ = self.tell.try_send(());
+                        let _ = self.notify.try_send(());
                     }
                 }
-                Err(error) if is_gone(&error) => {}
+                Err(error) if is_interface_down(&error) => {}
                 // A failure to listen must not be mistaken for a silent link.
                 Err(error) => {
                     self.warnings.raise(
@@ -116,7 +116,7 @@ impl Listener {
                         "make sure that the agent has CAP_NET_RAW and the host has free memory; until then it cannot \
                          detect a link that receives nothing",
                     );
-                    let _ = self.tell.try_send(());
+                    let _ = self.notify.try_send(());
                 }
             }
             thread::sleep(self.heartbeat);
@@ -126,15 +126,16 @@ impl Listener {
     /// Waits for a frame from another machine. Returns `false` if the interface changes or a report from another host
     /// arrives first.
     fn await_frame(&self, index: u32, mac: [u8; 6]) -> io::Result<bool> {
-        let socket = PacketSocket::open_for(index, libc::ETH_P_ALL as u16, &of_others(mac))?;
+        let socket =
+            PacketSocket::open_with_filter(index, libc::ETH_P_ALL as u16, &incoming_frame_filter(mac))?;
         let began = clock::now().0;
         loop {
             if socket.receive(&mut [0], self.heartbeat)?.is_some() {
                 return Ok(true);
             }
             let PathState { index: now, mac: own, .. } = self.path.borrow().clone();
-            let elsewhere = (now, own) != (index, mac) || !socket.is_on(index);
-            if elsewhere || self.last.load(Ordering::Relaxed) > began || self.tell.is_closed() {
+            let elsewhere = (now, own) != (index, mac) || !socket.is_bound_to(index);
+            if elsewhere || self.last.load(Ordering::Relaxed) > began || self.notify.is_closed() {
                 return Ok(false);
             }
         }
@@ -142,24 +143,24 @@ impl Listener {
 }
 
 /// Returns whether the error means that the interface was removed or is down. The packet path reports those conditions.
-fn is_gone(error: &io::Error) -> bool {
+fn is_interface_down(error: &io::Error) -> bool {
     [Errno::ENODEV, Errno::ENXIO, Errno::ENETDOWN].iter().any(|e| error.raw_os_error() == Some(*e as i32))
 }
 
 /// Builds a filter that captures one byte of each untagged incoming frame. It excludes frames with this host's own
 /// source address, which a switch may send back.
-fn of_others(mac: [u8; 6]) -> [SockFilter; 10] {
+fn incoming_frame_filter(mac: [u8; 6]) -> [SockFilter; 10] {
     let [a, b, c, d, e, f] = mac;
     [
         load(4, (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32),
-        is(libc::PACKET_OUTGOING.into(), 7, 0),
+        jump_if_equal(libc::PACKET_OUTGOING.into(), 7, 0),
         load(4, (libc::SKF_AD_OFF + libc::SKF_AD_VLAN_TAG) as u32),
         SockFilter::new((libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K) as u16, 5, 0, 0x0fff),
         load(4, 6),
-        is(u32::from_be_bytes([a, b, c, d]), 0, 2),
+        jump_if_equal(u32::from_be_bytes([a, b, c, d]), 0, 2),
         load(2, 10),
-        is(u16::from_be_bytes([e, f]).into(), 1, 0),
-        take(1),
-        take(0),
+        jump_if_equal(u16::from_be_bytes([e, f]).into(), 1, 0),
+        capture(1),
+        capture(0),
     ]
 }

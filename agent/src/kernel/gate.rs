@@ -31,12 +31,12 @@ struct State {
 
 impl Gate {
     /// Replaces the list of interfaces.
-    pub fn stand_on(&self, devices: Vec<u32>) {
+    pub fn set_interfaces(&self, devices: Vec<u32>) {
         self.0.lock().devices = devices;
     }
 
     /// Returns whether the agent itself took the interfaces down.
-    pub fn is_shut(&self) -> bool {
+    pub fn is_down(&self) -> bool {
         self.0.lock().is_shut
     }
 
@@ -62,24 +62,25 @@ impl Gate {
             IpAddr::V4(vip) => Some(*vip),
             IpAddr::V6(_) => None,
         });
-        let mut closed = self.shut();
+        let mut closed = self.take_down();
         for vip in vips {
-            closed = closed.and(unless_gone(ask(RouteNetlinkMessage::DelRoute(routes::deletion(*vip)))));
+            closed = closed
+                .and(ignore_missing(send_request(RouteNetlinkMessage::DelRoute(routes::deletion(*vip)))));
         }
         for vip in v4 {
             for index in self.devices() {
-                closed = closed.and(unless_gone(remove_address(index, vip)));
+                closed = closed.and(ignore_missing(remove_address(index, vip)));
             }
         }
         closed
     }
 
     /// Takes the interfaces down temporarily.
-    pub fn shut(&self) -> io::Result<()> {
+    pub fn take_down(&self) -> io::Result<()> {
         self.0.lock().is_shut = true;
         let mut shut = Ok(());
         for index in self.devices() {
-            shut = shut.and(unless_gone(set(index, false)));
+            shut = shut.and(ignore_missing(set(index, false)));
         }
         shut
     }
@@ -94,10 +95,10 @@ impl Gate {
 fn set(index: u32, up: bool) -> io::Result<()> {
     let link = LinkUnspec::new_with_index(index);
     let link = if up { link.up() } else { link.down() }.build();
-    ask(RouteNetlinkMessage::SetLink(link))
+    send_request(RouteNetlinkMessage::SetLink(link))
 }
 
-fn unless_gone(done: io::Result<()>) -> io::Result<()> {
+fn ignore_missing(done: io::Result<()>) -> io::Result<()> {
     match done {
         Err(error)
             if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::EADDRNOTAVAIL | libc::ESRCH)) =>
@@ -114,7 +115,7 @@ fn remove_address(index: u32, vip: Ipv4Addr) -> io::Result<()> {
     message.header.prefix_len = 32;
     message.header.index = index;
     message.attributes.push(AddressAttribute::Local(vip.into()));
-    ask(RouteNetlinkMessage::DelAddress(message))
+    send_request(RouteNetlinkMessage::DelAddress(message))
 }
 
 /// A reserved file descriptor that is released if the process runs out, so that the interfaces can still be taken down.
@@ -132,7 +133,7 @@ fn socket() -> io::Result<Socket> {
 }
 
 /// Sends one request to the kernel and waits for the acknowledgement.
-fn ask(what: RouteNetlinkMessage) -> io::Result<()> {
+fn send_request(what: RouteNetlinkMessage) -> io::Result<()> {
     let mut message = NetlinkMessage::from(what);
     message.header.flags = NLM_F_REQUEST | NLM_F_ACK;
     message.finalize();
@@ -176,12 +177,12 @@ mod tests {
             return;
         }
         let gate = Gate::default();
-        gate.stand_on(vec![NONE]);
-        gate.shut().unwrap();
+        gate.set_interfaces(vec![NONE]);
+        gate.take_down().unwrap();
         let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
         setrlimit(Resource::RLIMIT_NOFILE, 64, most).unwrap();
         let all: Vec<File> = std::iter::from_fn(|| File::open("/dev/null").ok()).collect();
-        let shut = gate.shut();
+        let shut = gate.take_down();
         drop(all);
         shut.unwrap();
     }

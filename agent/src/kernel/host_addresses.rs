@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use onemac_config::is_agents_device;
+use onemac_config::is_agent_interface;
 use onemac_rules::sysctl::{Sysctl, no_arp_for_vips, no_vip_as_source};
 
 /// A global address of this host that is not a VIP.
@@ -39,5 +39,8 @@ pub(super) fn source_settings(addresses: &[HostAddress], vips: &[IpAddr]) -> Vec
     }
     let Ok(interfaces) = nix::net::if_::if_nameindex() else { return Vec::new() };
     let names = interfaces.iter().map(|interface| interface.name().to_string_lossy().into_owned());
-    names.filter(|name| name != "lo" && !is_agents_device(name)).map(|name| no_vip_as_source(&name)).collect()
+    names
+        .filter(|name| name != "lo" && !is_agent_interface(name))
+        .map(|name| no_vip_as_source(&name))
+        .collect()
 }

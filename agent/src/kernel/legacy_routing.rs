@@ -24,7 +24,7 @@ use crate::util::error::Result;
 /// The routing table that 0.2.0 used for packets to other hosts.
 pub const TABLE: u32 = 7947;
 /// The routing table that 0.2.0 used for packets that stay on this host.
-pub const HERE_TABLE: u32 = 7948;
+pub const LOCAL_DELIVERY_TABLE: u32 = 7948;
 
 impl Links {
     /// Makes the VIPs unreachable for local clients until [`Self::remove_legacy_routing`] is called. Otherwise the old
@@ -49,13 +49,18 @@ impl Links {
     /// the host's own rules. `follows_old_release` is set if a 0.2.0 agent removed its rules just before it executed
     /// this binary.
     pub(super) async fn remove_legacy_routing(&self, follows_old_release: bool) -> Result<()> {
-        let others = self.held_addresses().await?.into_iter().filter(|(_, link)| names().is_others(link));
+        let others = self
+            .all_addresses()
+            .await?
+            .into_iter()
+            .filter(|(_, link)| names().belongs_to_other_instance(link));
         let others: Vec<IpAddr> = others.map(|(address, _)| address).collect();
         for is_ipv4 in [true, false] {
             let mut is_in_use = false;
             let is_legacy = |route: &RouteMessage| {
                 let is_in = |table| route.attributes.contains(&RouteAttribute::Table(table));
-                route.header.protocol == RouteProtocol::Kernel && (is_in(TABLE) || is_in(HERE_TABLE))
+                route.header.protocol == RouteProtocol::Kernel
+                    && (is_in(TABLE) || is_in(LOCAL_DELIVERY_TABLE))
             };
             for route in self.list_routes(is_ipv4, is_legacy).await? {
                 match rtnl::destination(&route) {
@@ -83,10 +88,10 @@ impl Links {
     }
 
     async fn repair_rules(&self, is_ipv4: bool, follows_old_release: bool) -> Result<()> {
-        let _common = Lock::take_common();
+        let _common = Lock::acquire_common();
         let version = if is_ipv4 { IpVersion::V4 } else { IpVersion::V6 };
         let rules = {
-            let _alone = self.alone().await;
+            let _alone = self.lock_for_dump().await;
             self.handle().rule().get(version).execute().try_collect::<Vec<RuleMessage>>().await
         };
         let mut rules = match rules {
@@ -120,7 +125,7 @@ fn displaced(rules: &[RuleMessage], follows_old_release: bool) -> Vec<(&RuleMess
     let at_zero = || rules.iter().filter(|rule| priority(rule) == 0);
     // An administrator who deliberately puts a rule before the `local` rule has to re-add the `local` rule, which
     // changes its protocol.
-    let was_moved = at_zero().skip(1).any(|rule| is_local(rule) && is_kernels(rule));
+    let was_moved = at_zero().skip(1).any(|rule| is_local(rule) && is_kernel_rule(rule));
     if !(follows_old_release || was_moved || rules.iter().any(is_legacy)) {
         return Vec::new();
     }
@@ -141,7 +146,7 @@ fn with_priority(rule: &RuleMessage, priority: u32) -> RuleMessage {
     rule
 }
 
-fn is_kernels(rule: &RuleMessage) -> bool {
+fn is_kernel_rule(rule: &RuleMessage) -> bool {
     rule.attributes.contains(&RuleAttribute::Protocol(RouteProtocol::Kernel))
 }
 
@@ -151,7 +156,7 @@ fn is_local(rule: &RuleMessage) -> bool {
 
 fn is_legacy(rule: &RuleMessage) -> bool {
     let looks_up = |table| rule.attributes.contains(&RuleAttribute::Table(table));
-    priority(rule) == 0 && is_kernels(rule) && (looks_up(TABLE) || looks_up(HERE_TABLE))
+    priority(rule) == 0 && is_kernel_rule(rule) && (looks_up(TABLE) || looks_up(LOCAL_DELIVERY_TABLE))
 }
 
 #[cfg(test)]
@@ -180,7 +185,10 @@ mod tests {
     fn displaced_rules_get_kernel_default_priorities() {
         let (local, first, second) = ((0, 255, true), (0, 100, false), (0, 101, false));
         let expected = [(100, 32_765), (101, 32_764)];
-        assert_eq!(moved(&[(0, HERE_TABLE, true), (0, TABLE, true), local, first, second], false), expected);
+        assert_eq!(
+            moved(&[(0, LOCAL_DELIVERY_TABLE, true), (0, TABLE, true), local, first, second], false),
+            expected
+        );
         assert_eq!(moved(&[first, local, second], false), expected);
         assert_eq!(moved(&[local, first, second], true), expected);
     }

@@ -25,27 +25,27 @@ use tokio::runtime;
 
 use super::host_addresses::HostAddress;
 use super::rtnl::{self, attribute, errno, host_prefix, netlink_failure};
-use crate::config::instance::{names, whose};
+use crate::config::instance::{describe_owner, names};
 use crate::util::error::{Failure, Result};
 
 /// The infinite address lifetime (RFC 4861, 4.6.2).
 const FOREVER: u32 = u32::MAX;
 
 /// Delay between leaving a multicast group and removing the interface.
-const LEAVE: Duration = Duration::from_millis(50);
+const GROUP_LEAVE_DELAY: Duration = Duration::from_millis(50);
 
 /// Provides access to this host's network interfaces.
 pub struct Links {
     handle: Mutex<Handle>,
     /// Held during a netlink dump. The kernel allows one dump at a time per socket and rejects others with EBUSY.
-    lists: tokio::sync::Mutex<()>,
+    dump_lock: tokio::sync::Mutex<()>,
     /// The runtime that runs all interface requests.
     pub runtime: runtime::Handle,
 }
 
 /// The state of a network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Device {
+pub struct Interface {
     /// Interface index, which does not change when the interface is renamed.
     pub index: u32,
     pub name: String,
@@ -67,22 +67,22 @@ pub struct Device {
     /// Index of the parent interface, if this one is a macvlan.
     pub macvlan_on: Option<u32>,
     /// The XDP program attached to the interface, if any.
-    pub xdp: Option<Attached>,
+    pub xdp: Option<AttachedXdp>,
 }
 
 /// An XDP program attached to an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Attached {
+pub struct AttachedXdp {
     /// Whether the program runs in the driver, before a socket buffer is allocated.
     pub native: bool,
     /// The kernel's ID for the program.
     pub program: u32,
 }
 
-impl Device {
+impl Interface {
     /// Converts this into a service interface. Fails unless it is up, has a MAC address and is not a macvlan.
-    pub fn service(self) -> Result<ServiceDevice> {
-        let Device { index, name, mac, carrier, mtu, macvlan_on, .. } = self;
+    pub fn into_service_interface(self) -> Result<ServiceInterface> {
+        let Interface { index, name, mac, carrier, mtu, macvlan_on, .. } = self;
         if !self.up {
             return Err(failed!("interface {name} is down; run `ip link set {name} up`"));
         }
@@ -96,13 +96,13 @@ impl Device {
         let mac = mac.ok_or_else(|| {
             failed!("interface {name} has no MAC address; onemac needs an Ethernet interface")
         })?;
-        Ok(ServiceDevice { index, name, mac, carrier, mtu })
+        Ok(ServiceInterface { index, name, mac, carrier, mtu })
     }
 }
 
 /// The interface on which client traffic arrives.
 #[derive(Clone, Debug)]
-pub struct ServiceDevice {
+pub struct ServiceInterface {
     pub index: u32,
     /// Interface name, which may change at runtime.
     pub name: String,
@@ -128,7 +128,7 @@ impl Events {
 
     /// Waits for a notification about an interface with one of these indices or names. Returns `false` if the stream
     /// has ended.
-    pub async fn news(&mut self, of: &[u32], named: &[&str]) -> bool {
+    pub async fn wait_for_change(&mut self, of: &[u32], named: &[&str]) -> bool {
         loop {
             let Some(message) = self.0.next().await else { return false };
             if !concerns(&message, of, named) {
@@ -145,7 +145,7 @@ fn concerns(message: &NetlinkMessage<RouteNetlinkMessage>, of: &[u32], named: &[
     use RouteNetlinkMessage::{DelAddress, DelLink, NewAddress, NewLink};
     match &message.payload {
         NetlinkPayload::InnerMessage(NewLink(link) | DelLink(link)) => {
-            of.contains(&link.header.index) || named.contains(&device(link).name.as_str())
+            of.contains(&link.header.index) || named.contains(&parse_interface(link).name.as_str())
         }
         NetlinkPayload::InnerMessage(NewAddress(it) | DelAddress(it)) => of.contains(&it.header.index),
         other => matches!(other, NetlinkPayload::Overrun(_)),
@@ -161,7 +161,7 @@ impl Links {
         let runtime = own.handle().clone();
         crate::util::runtime::thread("devices", move || own.block_on(std::future::pending()))?;
         let _inside = runtime.enter();
-        Ok(Links { handle: rtnl::connect()?.into(), lists: Default::default(), runtime: runtime.clone() })
+        Ok(Links { handle: rtnl::connect()?.into(), dump_lock: Default::default(), runtime: runtime.clone() })
     }
 
     /// Opens a new netlink connection. A connection that has failed or lost a reply never recovers.
@@ -172,7 +172,7 @@ impl Links {
     }
 
     /// Looks up the service interface and checks that the macvlan can be created on it.
-    pub async fn service_device(&self, name: &str) -> Result<ServiceDevice> {
+    pub async fn service_interface(&self, name: &str) -> Result<ServiceInterface> {
         let Some(device) = self.by_name(name).await? else {
             let all: Vec<_> = self.all().await?.into_iter().map(|d| d.name).filter(|n| n != "lo").collect();
             return Err(failed!(
@@ -181,14 +181,14 @@ impl Links {
                 all.join(", ")
             ));
         };
-        device.service()
+        device.into_service_interface()
     }
 
-    pub async fn by_index(&self, index: u32) -> Result<Option<Device>> {
+    pub async fn by_index(&self, index: u32) -> Result<Option<Interface>> {
         let links: std::result::Result<Vec<LinkMessage>, _> =
             self.handle().link().get().match_index(index).execute().try_collect().await;
         match links {
-            Ok(links) => Ok(links.first().map(device)),
+            Ok(links) => Ok(links.first().map(parse_interface)),
             Err(error) if errno(&error) == Errno::ENODEV => Ok(None),
             Err(error) => Err(netlink_failure(
                 &format!("read the state of interface {index}"),
@@ -198,13 +198,13 @@ impl Links {
         }
     }
 
-    pub async fn by_name(&self, name: &str) -> Result<Option<Device>> {
+    pub async fn by_name(&self, name: &str) -> Result<Option<Interface>> {
         // List all interfaces, because a lookup by name returns an error if there is no match.
         Ok(self.all().await?.into_iter().find(|device| device.name == name))
     }
 
     /// Returns the parent interface of the macvlan with this name.
-    pub async fn below(&self, name: &str) -> Result<Option<Device>> {
+    pub async fn macvlan_parent(&self, name: &str) -> Result<Option<Interface>> {
         match self.by_name(name).await?.and_then(|device| device.macvlan_on) {
             Some(lower) => self.by_index(lower).await,
             None => Ok(None),
@@ -212,20 +212,20 @@ impl Links {
     }
 
     /// Fails if a VIP is configured on another interface of this host.
-    pub async fn refuse_foreign_holders(&self, vips: &[IpAddr]) -> Result<()> {
-        self.foreign_holder(vips).await?.map_or(Ok(()), |what| Err(Failure::failed(what)))
+    pub async fn ensure_no_local_conflict(&self, vips: &[IpAddr]) -> Result<()> {
+        self.describe_local_conflict(vips).await?.map_or(Ok(()), |what| Err(Failure::failed(what)))
     }
 
     /// Returns a description of the conflict if a VIP is configured on another interface of this host.
-    pub async fn foreign_holder(&self, vips: &[IpAddr]) -> Result<Option<String>> {
-        let ours = self.by_name(&names().shared).await?.map(|device| device.index);
+    pub async fn describe_local_conflict(&self, vips: &[IpAddr]) -> Result<Option<String>> {
+        let ours = self.by_name(&names().vip_interface).await?.map(|device| device.index);
         for message in self.addresses(None).await? {
             let Some(address) = address_of(&message).filter(|a| vips.contains(a)) else { continue };
             if Some(message.header.index) != ours {
                 let device = self.by_index(message.header.index).await?.map(|device| device.name);
                 let device = device.unwrap_or_else(|| format!("number {}", message.header.index));
-                if names().is_others(&device) {
-                    let whose = whose(&device);
+                if names().belongs_to_other_instance(&device) {
+                    let whose = describe_owner(&device);
                     return Ok(Some(format!(
                         "VIP {address} is already used by another instance on this host; remove it from one \
                          of the two config files; {whose}"
@@ -242,7 +242,7 @@ impl Links {
     }
 
     /// Returns the interface that has this address.
-    pub async fn holder(&self, address: IpAddr) -> Result<Option<Device>> {
+    pub async fn by_address(&self, address: IpAddr) -> Result<Option<Interface>> {
         let found = self.addresses(None).await?;
         match found.iter().find(|message| address_of(message) == Some(address)) {
             Some(message) => self.by_index(message.header.index).await,
@@ -257,19 +257,19 @@ impl Links {
 
     /// Creates the macvlan on top of the service interface in the down state, or reuses the existing one. The returned
     /// flag is `true` if it was newly created.
-    pub async fn shared_device(
+    pub async fn ensure_macvlan(
         &self,
         name: &str,
-        on: &ServiceDevice,
+        on: &ServiceInterface,
         mac: [u8; 6],
-    ) -> Result<(Device, bool)> {
+    ) -> Result<(Interface, bool)> {
         if let Some(found) = self.by_name(name).await? {
             if found.macvlan_on == Some(on.index) && found.mac == Some(MacAddr(mac)) {
                 return Ok((found, false));
             }
             self.remove(name).await?;
         }
-        self.refuse_other_instance(on).await?;
+        self.ensure_no_other_instance(on).await?;
         let message = LinkMacVlan::new(name, on.index, MacVlanMode::Bridge)
             .address(mac.to_vec())
             .alias("onemac")
@@ -288,7 +288,7 @@ impl Links {
     }
 
     /// Sets an interface's MTU to match its parent's and enables ARP on it.
-    pub async fn fit(&self, name: &str, index: u32, mtu: u32) -> Result<()> {
+    pub async fn set_mtu_and_enable_arp(&self, name: &str, index: u32, mtu: u32) -> Result<()> {
         let message = LinkUnspec::new_with_index(index).mtu(mtu).arp(true).build();
         let set = self.handle().link().set(message).execute().await;
         set.map_err(|e| netlink_failure(&format!("set the MTU of {name} to {mtu}"), &e, "check `ip link`"))
@@ -296,7 +296,7 @@ impl Links {
 
     /// Adds a multicast MAC address to this interface and its lower interfaces, because a NIC only accepts groups that
     /// are in its filter. Returns whether the address was missing.
-    pub async fn hear_group(&self, name: &str, index: u32, group: MacAddr) -> Result<bool> {
+    pub async fn add_multicast_mac(&self, name: &str, index: u32, group: MacAddr) -> Result<bool> {
         let request = self.handle().neighbours().add_bridge(index, &group.0).flags(NeighbourFlags::Own);
         match request.execute().await {
             // This request reports success as an error message with code 0.
@@ -321,7 +321,7 @@ impl Links {
     }
 
     /// Returns the interfaces that have an XDP program attached.
-    pub async fn with_xdp(&self) -> Result<Vec<Device>> {
+    pub async fn with_xdp(&self) -> Result<Vec<Interface>> {
         Ok(self.all().await?.into_iter().filter(|device| device.xdp.is_some()).collect())
     }
 
@@ -423,7 +423,7 @@ impl Links {
     /// Whether the interface is a bridge, or a VLAN on one.
     pub(super) async fn is_bridged(&self, index: u32) -> Result<bool> {
         let device = match self.by_index(index).await? {
-            Some(Device { kind: Some(InfoKind::Vlan), lower: Some(lower), .. }) => {
+            Some(Interface { kind: Some(InfoKind::Vlan), lower: Some(lower), .. }) => {
                 self.by_index(lower).await?
             }
             device => device,
@@ -451,7 +451,7 @@ impl Links {
     }
 
     /// Lists every address of this host with the name of its interface.
-    pub async fn held_addresses(&self) -> Result<Vec<(IpAddr, String)>> {
+    pub async fn all_addresses(&self) -> Result<Vec<(IpAddr, String)>> {
         let links = self.all().await?;
         let name =
             |index| links.iter().find(|device| device.index == index).map(|device| device.name.clone());
@@ -466,7 +466,7 @@ impl Links {
     }
 
     /// Fails if an interface with this name exists and was not created by onemac.
-    pub async fn refuse_foreign_device(&self, name: &str) -> Result<()> {
+    pub async fn ensure_no_name_conflict(&self, name: &str) -> Result<()> {
         match self.by_name(name).await? {
             Some(device) if device.kind != Some(InfoKind::MacVlan) => Err(failed!(
                 "an interface named {name} already exists and is not onemac's macvlan; rename or remove it"
@@ -477,25 +477,27 @@ impl Links {
 
     /// Returns the name of the macvlan that another instance has created on this interface, if any.
     pub async fn other_instance(&self, index: u32) -> Result<Option<String>> {
-        let is_it = |made: &Device| made.macvlan_on == Some(index) && names().is_others(&made.name);
+        let is_it = |made: &Interface| {
+            made.macvlan_on == Some(index) && names().belongs_to_other_instance(&made.name)
+        };
         Ok(self.all().await?.into_iter().find(is_it).map(|made| made.name))
     }
 
     /// Fails if another instance uses this interface.
-    pub async fn refuse_other_instance(&self, on: &ServiceDevice) -> Result<()> {
+    pub async fn ensure_no_other_instance(&self, on: &ServiceInterface) -> Result<()> {
         let Some(other) = self.other_instance(on.index).await? else { return Ok(()) };
         Err(failed!(
             "another agent already uses interface {}; put all VIPs of one interface into one config file, \
              or choose another `interface`; {}",
             on.name,
-            whose(&other)
+            describe_owner(&other)
         ))
     }
 
     /// Removes the macvlan if onemac created it. Returns whether it was removed.
     pub async fn remove(&self, name: &str) -> Result<bool> {
         let found = self.by_name(name).await?.filter(|device| device.kind == Some(InfoKind::MacVlan));
-        let Some(Device { index, .. }) = found else { return Ok(false) };
+        let Some(Interface { index, .. }) = found else { return Ok(false) };
         self.leave_groups(index).await?;
         let removed = self.handle().link().del(index).execute().await;
         removed
@@ -514,19 +516,19 @@ impl Links {
         }
         if left {
             // The kernel sends the leave message to the switches after a short delay.
-            tokio::time::sleep(LEAVE).await;
+            tokio::time::sleep(GROUP_LEAVE_DELAY).await;
         }
         Ok(())
     }
 
     /// Waits until no dump is running on this connection. The caller may start one while it holds the returned guard.
-    pub(super) async fn alone(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.lists.lock().await
+    pub(super) async fn lock_for_dump(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.dump_lock.lock().await
     }
 
-    pub(super) async fn all(&self) -> Result<Vec<Device>> {
-        let _alone = self.alone().await;
-        devices(&self.handle()).await
+    pub(super) async fn all(&self) -> Result<Vec<Interface>> {
+        let _alone = self.lock_for_dump().await;
+        list_interfaces(&self.handle()).await
     }
 
     async fn addresses(&self, index: Option<u32>) -> Result<Vec<AddressMessage>> {
@@ -534,15 +536,15 @@ impl Links {
         if let Some(index) = index {
             request = request.set_link_index_filter(index);
         }
-        let _alone = self.alone().await;
+        let _alone = self.lock_for_dump().await;
         let addresses = request.execute().try_collect().await;
         addresses.map_err(|e| netlink_failure("list the addresses", &e, "check `ip address`"))
     }
 }
 
 /// Lists all interfaces.
-pub(super) async fn devices(handle: &Handle) -> Result<Vec<Device>> {
-    let links = handle.link().get().execute().map_ok(|link| device(&link)).try_collect().await;
+pub(super) async fn list_interfaces(handle: &Handle) -> Result<Vec<Interface>> {
+    let links = handle.link().get().execute().map_ok(|link| parse_interface(&link)).try_collect().await;
     links.map_err(|e| netlink_failure("list the interfaces", &e, "check `ip link`"))
 }
 
@@ -552,14 +554,14 @@ fn address_of(message: &AddressMessage) -> Option<IpAddr> {
     local.or(attribute!(message.attributes, AddressAttribute::Address)).filter(|_| known).copied()
 }
 
-fn device(LinkMessage { header, attributes, .. }: &LinkMessage) -> Device {
+fn parse_interface(LinkMessage { header, attributes, .. }: &LinkMessage) -> Interface {
     let flags = header.flags;
     let mac = attribute!(attributes, LinkAttribute::Address).and_then(|bytes| bytes[..].try_into().ok());
     let kind = attribute!(attributes, LinkAttribute::LinkInfo).and_then(|it| attribute!(it, LinkInfo::Kind));
     let lower = attribute!(attributes, LinkAttribute::Link).copied();
     let xdp = attribute!(attributes, LinkAttribute::Xdp).map_or(&[][..], Vec::as_slice);
     let native = xdp.contains(&LinkXdp::Attached(XdpAttached::Driver));
-    Device {
+    Interface {
         index: header.index,
         name: attribute!(attributes, LinkAttribute::IfName).cloned().unwrap_or_default(),
         mac: mac.filter(|mac| *mac != [0; 6] && !flags.contains(LinkFlags::Loopback)).map(MacAddr),
@@ -571,7 +573,7 @@ fn device(LinkMessage { header, attributes, .. }: &LinkMessage) -> Device {
         master: attribute!(attributes, LinkAttribute::Controller).copied(),
         lower,
         macvlan_on: lower.filter(|_| kind == Some(&InfoKind::MacVlan)),
-        xdp: attribute!(xdp, LinkXdp::ProgId).map(|&program| Attached { native, program }),
+        xdp: attribute!(xdp, LinkXdp::ProgId).map(|&program| AttachedXdp { native, program }),
     }
 }
 

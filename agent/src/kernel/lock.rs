@@ -18,7 +18,7 @@ use crate::util::error::{Failure, Result};
 const DIRECTORY: &str = "/run/onemac-lock";
 
 /// How long to wait for a killed agent's lock to be released.
-const DYING: Duration = Duration::from_millis(500);
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A lock that an agent holds while it runs. The kernel releases it when the process exits for any reason. There is one
 /// lock file for the instance in its network namespace and one for the run directory.
@@ -38,28 +38,28 @@ impl Drop for Lock {
 
 impl Lock {
     /// Acquires the instance lock. Fails if another agent holds it.
-    pub fn take() -> Result<Self> {
+    pub fn acquire() -> Result<Self> {
         let taken = "another onemac agent is running on this host (in this network namespace); stop it first, or \
              use --instance NAME to run a second agent on another interface (`onemac status` shows the \
              agent, with --run-dir if it uses another run directory)";
-        Self::take_in(Path::new(DIRECTORY), &format!("netns-{}{}", namespace()?, names().suffix), taken)
+        Self::acquire_in(Path::new(DIRECTORY), &format!("netns-{}{}", namespace()?, names().suffix), taken)
     }
 
     /// Acquires the lock for a brief change to the state that all instances on a host share.
-    pub fn take_common() -> Result<Self> {
+    pub fn acquire_common() -> Result<Self> {
         let taken = "another onemac agent on this host is changing settings that both use";
-        Self::take_in(Path::new(DIRECTORY), &format!("common-{}", namespace()?), taken)
+        Self::acquire_in(Path::new(DIRECTORY), &format!("common-{}", namespace()?), taken)
     }
 
     /// Acquires the lock for a run directory. Fails if another agent uses the directory.
-    pub fn take_run_dir(run_dir: &Path) -> Result<Self> {
+    pub fn acquire_run_dir(run_dir: &Path) -> Result<Self> {
         let found = fs::metadata(run_dir).map_err(Failure::failed)?;
         let taken = "another onemac agent uses this run directory from another network namespace; choose a \
              different one with --run-dir";
-        Self::take_in(Path::new(DIRECTORY), &format!("run-{}-{}", found.dev(), found.ino()), taken)
+        Self::acquire_in(Path::new(DIRECTORY), &format!("run-{}-{}", found.dev(), found.ino()), taken)
     }
 
-    fn take_in(directory: &Path, name: &str, taken: &str) -> Result<Self> {
+    fn acquire_in(directory: &Path, name: &str, taken: &str) -> Result<Self> {
         let cannot = |e: io::Error| {
             failed!("cannot take the agent's lock in {}: {e}; run onemac as root", directory.display())
         };
@@ -78,13 +78,13 @@ impl Lock {
         let path = directory.join(name);
         let mut options = OpenOptions::new();
         options.create(true).write(true).truncate(false).mode(0o600);
-        let until = Instant::now() + DYING;
+        let until = Instant::now() + RELEASE_TIMEOUT;
         loop {
             let file = options.open(&path).map_err(cannot)?;
             match file.try_lock() {
                 Ok(()) => {}
                 Err(TryLockError::WouldBlock) if Instant::now() < until => {
-                    sleep(DYING / 50);
+                    sleep(RELEASE_TIMEOUT / 50);
                     continue;
                 }
                 Err(TryLockError::WouldBlock) => return Err(Failure::failed(taken)),
@@ -119,14 +119,14 @@ mod tests {
     fn lock_is_exclusive_and_rejects_world_writable_directory() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path().join("locks");
-        let held = Lock::take_in(&directory, "it", "another has it").unwrap();
-        let refused = Lock::take_in(&directory, "it", "another has it").err().unwrap().to_string();
+        let held = Lock::acquire_in(&directory, "it", "another has it").unwrap();
+        let refused = Lock::acquire_in(&directory, "it", "another has it").err().unwrap().to_string();
         assert!(refused.contains("another has it"), "{refused}");
         drop(held);
-        drop(Lock::take_in(&directory, "it", "another has it").unwrap());
+        drop(Lock::acquire_in(&directory, "it", "another has it").unwrap());
         assert_eq!(fs::read_dir(&directory).unwrap().count(), 0, "a lock that nobody holds leaves nothing");
         fs::set_permissions(&directory, fs::Permissions::from_mode(0o777)).unwrap();
-        let refused = Lock::take_in(&directory, "it", "another has it").err().unwrap().to_string();
+        let refused = Lock::acquire_in(&directory, "it", "another has it").err().unwrap().to_string();
         assert!(refused.contains("only root"), "{refused}");
     }
 }

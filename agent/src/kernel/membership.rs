@@ -9,11 +9,11 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
-use onemac_rules::{Wanted, joined_group};
+use onemac_rules::{DesiredState, joined_group};
 use pnet::packet::ip::IpNextHeaderProtocols::Icmpv6;
 use pnet::util::{checksum, ipv6_checksum};
 
-use super::link::ServiceDevice;
+use super::link::ServiceInterface;
 use super::packet::PacketSocket;
 
 /// Interval between reports. Switches expire a member after about four minutes. When another member leaves, switches
@@ -26,7 +26,7 @@ pub struct Membership(Option<(u32, Instant)>);
 
 impl Membership {
     /// Sends this host's membership reports if they are due.
-    pub fn report(&mut self, wanted: &Wanted, service: &ServiceDevice) {
+    pub fn report(&mut self, wanted: &DesiredState, service: &ServiceInterface) {
         if !service.carrier {
             self.0 = None;
             return;
@@ -44,7 +44,7 @@ impl Membership {
         let source = source.unwrap_or(Ipv4Addr::UNSPECIFIED);
         let group = joined_group(wanted.cluster_mac);
         let of_igmp = group.map(|group| frame(wanted.cluster_mac.0, service.mac.0, source, group));
-        let asked = asked_groups(&wanted.vips);
+        let asked = solicited_node_groups(&wanted.vips);
         let of_mld = (!asked.is_empty()).then(|| listener_frame(service.mac.0, &asked));
         for frame in of_igmp.into_iter().chain(of_mld) {
             if let Err(error) = PacketSocket::open(service.index, 0).and_then(|wire| wire.send(&frame)) {
@@ -55,7 +55,7 @@ impl Membership {
 }
 
 /// Returns the solicited-node multicast groups of the IPv6 VIPs (RFC 4291, 2.7.1).
-fn asked_groups(vips: &[IpAddr]) -> BTreeSet<Ipv6Addr> {
+fn solicited_node_groups(vips: &[IpAddr]) -> BTreeSet<Ipv6Addr> {
     let group = |vip: &IpAddr| match vip {
         IpAddr::V6(vip) => Some(super::discovery::solicited_node(*vip)),
         IpAddr::V4(_) => None,
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn mld_report_lists_solicited_node_groups() {
         let vips = ["2001:db8::53", "2001:db8:1::53", "2001:db8::12:3456", "192.0.2.53"];
-        let groups = asked_groups(&vips.map(|vip| vip.parse().unwrap()));
+        let groups = solicited_node_groups(&vips.map(|vip| vip.parse().unwrap()));
         let wanted = ["ff02::1:ff00:53", "ff02::1:ff12:3456"].map(|group| group.parse().unwrap());
         assert_eq!(groups, wanted.into());
         let frame = listener_frame([2; 6], &groups);

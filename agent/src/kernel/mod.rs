@@ -7,9 +7,8 @@
 
 pub mod addresses;
 pub mod conflict;
+mod connection_reset;
 pub mod conntrack;
-mod cut;
-pub mod device_modes;
 pub mod discovery;
 pub mod ethtool;
 mod fence;
@@ -17,23 +16,24 @@ pub mod frame_watch;
 mod gate;
 mod guests;
 mod host_addresses;
-pub mod inside;
+pub mod interface_modes;
+pub mod internal_interfaces;
 mod legacy_routing;
 pub mod link;
 pub mod lock;
 mod membership;
 pub mod netfilter;
 mod not_routed;
-mod open_settings;
 pub mod packet;
 pub mod packet_filter;
 mod packet_path;
+pub mod return_path;
 mod reverse_path;
 mod routes;
 pub mod rtnl;
 pub mod sysctl;
+mod sysctl_cache;
 pub mod trial;
-pub mod way_back;
 pub mod xdp;
 
 use std::collections::BTreeSet;
@@ -41,23 +41,23 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use onemac_core::delivery::IpVersion;
 use onemac_core::node::Sources;
-use onemac_core::sight::IpVersion;
-use onemac_rules::{Gateway, Wanted, shared_device_mac};
+use onemac_rules::{DesiredState, Gateway, macvlan_mac};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use self::fence::Fence;
 use self::gate::Gate;
-use self::link::{Device, Links, ServiceDevice};
+use self::link::{Interface, Links, ServiceInterface};
 pub use self::netfilter::Leftover;
 use self::netfilter::{Committed, Netfilter, Shared};
 use self::packet_path::PacketPath;
 pub use self::packet_path::{IPV6_MTU, PathState};
+use self::return_path::ReturnPath;
 use self::reverse_path::ReversePath;
 pub use self::rtnl::host_prefix;
-use self::way_back::WayBack;
-use crate::config::instance::{has_others, names};
+use crate::config::instance::{names, other_instances_exist};
 use crate::observe::warnings::Warnings;
 use crate::util::error::{Failure, Result};
 
@@ -65,14 +65,14 @@ use crate::util::error::{Failure, Result};
 pub struct Kernel {
     pub links: Links,
     pub netfilter: Netfilter,
-    sysctls: Mutex<sysctl::Changed>,
+    sysctls: Mutex<sysctl::SavedSysctls>,
     gate: Gate,
-    pub xdp: xdp::Front,
+    pub xdp: xdp::XdpProgram,
     path: tokio::sync::Mutex<PacketPath>,
     /// The interfaces and addresses that an internal interface must not be connected to.
-    outside: watch::Sender<inside::Outside>,
+    outside: watch::Sender<internal_interfaces::ExternalNetwork>,
     reverse_path: ReversePath,
-    pub way_back: WayBack,
+    pub return_path: ReturnPath,
     /// Whether there is an IPv6 VIP but the service interface cannot use IPv6.
     lacks_ipv6: AtomicBool,
     pub warnings: Warnings,
@@ -81,19 +81,19 @@ pub struct Kernel {
 }
 
 /// Returns a description of the conflict if another local interface or a machine outside the cluster has a VIP.
-pub async fn other_holder(links: &Links, wanted: &Wanted) -> Result<Option<String>> {
-    match links.foreign_holder(&wanted.vips).await? {
-        None => conflict::other_machine(wanted).await,
+pub async fn describe_vip_conflict(links: &Links, wanted: &DesiredState) -> Result<Option<String>> {
+    match links.describe_local_conflict(&wanted.vips).await? {
+        None => conflict::describe_conflict(wanted).await,
         device => Ok(device),
     }
 }
 
 /// Returns a copy of `wanted` for the real servers' network, with their interface and with the gateway addresses as
 /// VIPs.
-async fn servers_side(links: &Links, wanted: &Wanted, gateway: &Gateway) -> Result<Wanted> {
-    let on = packet_path::servers_device(links, gateway).await?;
+async fn for_gateway(links: &Links, wanted: &DesiredState, gateway: &Gateway) -> Result<DesiredState> {
+    let on = packet_path::real_server_interface(links, gateway).await?;
     let (vips, cluster_mac) = (gateway.addresses.clone(), gateway.mac);
-    Ok(Wanted { device: on.name, device_mac: on.mac, vips, cluster_mac, ..wanted.clone() })
+    Ok(DesiredState { interface: on.name, interface_mac: on.mac, vips, cluster_mac, ..wanted.clone() })
 }
 
 impl Kernel {
@@ -103,7 +103,7 @@ impl Kernel {
     /// `hosts` lists the hosts' own addresses. The returned channel reports the results of later changes. On error,
     /// everything that was created is removed.
     pub async fn bring_up(
-        wanted: Wanted,
+        wanted: DesiredState,
         xdp: xdp::Mode,
         run_dir: &Path,
         take_over: bool,
@@ -111,44 +111,50 @@ impl Kernel {
         warnings: Warnings,
     ) -> Result<(Self, Leftover, mpsc::UnboundedReceiver<Committed>)> {
         let links = Links::open()?;
-        let named = wanted.device.clone();
-        let service = links.service_device(&named).await;
+        let named = wanted.interface.clone();
+        let service = links.service_interface(&named).await;
         // If the service interface was renamed during a previous run, the macvlan's parent is still the right one. Do
         // not fall back to it if the configured interface exists but is down.
-        let service = match (service, links.below(&names().shared).await?) {
-            (Err(_), Some(device)) if !links.exists(&named).await? => device.service(),
+        let service = match (service, links.macvlan_parent(&names().vip_interface).await?) {
+            (Err(_), Some(device)) if !links.exists(&named).await? => device.into_service_interface(),
             (service, _) => service,
         }?;
-        let wanted = Wanted { device: service.name.clone(), device_mac: service.mac, ..wanted };
-        links.refuse_foreign_device(&names().shared).await?;
-        links.refuse_other_instance(&service).await?;
+        let wanted = DesiredState { interface: service.name.clone(), interface_mac: service.mac, ..wanted };
+        links.ensure_no_name_conflict(&names().vip_interface).await?;
+        links.ensure_no_other_instance(&service).await?;
         // A host that already has the VIPs checked for conflicts before adding them, and exiting now would break its
         // connections. A conflict that has appeared since then is reported in the status.
         let mut held_by = None;
-        if !take_over || !links.exists(&names().shared).await? {
-            links.refuse_foreign_holders(&wanted.vips).await?;
-            held_by = conflict::refuse_address_conflict(&wanted).await?.map(|mac| mac.0);
+        if !take_over || !links.exists(&names().vip_interface).await? {
+            links.ensure_no_local_conflict(&wanted.vips).await?;
+            held_by = conflict::ensure_no_address_conflict(&wanted).await?.map(|mac| mac.0);
         }
 
         if let Some(gateway) = &wanted.gateway
             && !links.exists(&names().gateway).await?
         {
             // Run the same checks on the real servers' network.
-            links.refuse_foreign_holders(&gateway.addresses).await?;
-            conflict::refuse_address_conflict(&servers_side(&links, &wanted, gateway).await?).await?;
+            links.ensure_no_local_conflict(&gateway.addresses).await?;
+            conflict::ensure_no_address_conflict(&for_gateway(&links, &wanted, gateway).await?).await?;
         }
 
-        let sysctls = sysctl::Changed::load(run_dir, &warnings)?;
-        let (shared, hosts) = (wanted.vips.clone(), hosts.to_vec());
-        let outside = inside::Outside { service: service.index, name: wanted.device.clone(), shared, hosts };
-        let mut wanted = Wanted { inside: inside::devices(&outside).await?, ..wanted };
+        let sysctls = sysctl::SavedSysctls::load(run_dir, &warnings)?;
+        let (vips, hosts) = (wanted.vips.clone(), hosts.to_vec());
+        let outside = internal_interfaces::ExternalNetwork {
+            service: service.index,
+            name: wanted.interface.clone(),
+            vips,
+            hosts,
+        };
+        let mut wanted =
+            DesiredState { internal_interfaces: internal_interfaces::detect(&outside).await?, ..wanted };
 
         // The rules refer to the agent's interfaces, so create those first and leave them down. The lock ensures that
         // if two instances start on the same interface at once, the second sees the first.
-        let common = lock::Lock::take_common();
-        let gateway = renew_gateway(&links, &mut wanted).await?;
-        let mac = shared_device_mac(wanted.cluster_mac);
-        let (shared, new) = match links.shared_device(&names().shared, &service, mac.0).await {
+        let common = lock::Lock::acquire_common();
+        let gateway = reconcile_gateway(&links, &mut wanted).await?;
+        let mac = macvlan_mac(wanted.cluster_mac);
+        let (vips, new) = match links.ensure_macvlan(&names().vip_interface, &service, mac.0).await {
             Ok(made) => made,
             Err(error) => {
                 let _ = links.remove(&names().gateway).await;
@@ -156,15 +162,15 @@ impl Kernel {
             }
         };
         drop(common);
-        wanted.indexes = packet_path::indexes(&links, &service, &shared).await?;
+        wanted.indexes = packet_path::indexes(&links, &service, &vips).await?;
         // Releases up to 0.2.0 did not install the secondary fence.
         let follows_old_release =
-            !new && links.ensure_fence(shared.index, mac, false).await == Ok(Fence::Missing);
+            !new && links.ensure_fence(vips.index, mac, false).await == Ok(Fence::Missing);
         links.hold_legacy_routes(&wanted.vips).await?;
         let gate = Gate::default();
-        gate.stand_on(packet_path::indices(&shared, &gateway));
+        gate.set_interfaces(packet_path::indices(&vips, &gateway));
         let part = Shared { gate: gate.clone(), warnings: warnings.clone(), ..Shared::default() };
-        let (xdp, sieve) = xdp::Front::load(xdp, warnings.clone());
+        let (xdp, sieve) = xdp::XdpProgram::load(xdp, warnings.clone());
         let installed = Netfilter::install(wanted.clone(), take_over, part, sieve).await;
         let (netfilter, leftover, commits) = match installed {
             Ok(installed) => installed,
@@ -174,22 +180,22 @@ impl Kernel {
                 // mask the cluster MAC, take that interface down instead.
                 if new {
                     let _ = links.remove(&names().gateway).await;
-                    let _ = links.remove(&names().shared).await;
-                    let _ = netfilter::remove_left_over().await;
+                    let _ = links.remove(&names().vip_interface).await;
+                    let _ = netfilter::remove_stale_rules().await;
                 } else if let Err(error) = gate.close(&wanted.vips) {
-                    tracing::error!("cannot take {} down: {error}", names().shared);
+                    tracing::error!("cannot take {} down: {error}", names().vip_interface);
                 }
                 return Err(error);
             }
         };
         let outside = watch::Sender::new(outside);
-        let inside = wanted.inside.clone();
+        let inside = wanted.internal_interfaces.clone();
         let path = tokio::sync::Mutex::new(PacketPath::new(wanted, named, service));
         let sysctls = Mutex::new(sysctls);
-        let (reverse_path, way_back) = (ReversePath::default(), WayBack::default());
+        let (reverse_path, return_path) = (ReversePath::default(), ReturnPath::default());
         #[rustfmt::skip]
         let kernel = Kernel {
-            links, netfilter, sysctls, gate, xdp, path, outside, reverse_path, way_back, warnings, held_by,
+            links, netfilter, sysctls, gate, xdp, path, outside, reverse_path, return_path, warnings, held_by,
             lacks_ipv6: AtomicBool::new(false),
         };
         let made = kernel.ensure(&mut *kernel.path.lock().await).await;
@@ -200,9 +206,10 @@ impl Kernel {
             Ok(_) => {
                 let _inside = kernel.links.runtime.enter();
                 let outside = kernel.outside.subscribe();
-                let routes = (kernel.reverse_path.clone(), kernel.way_back.clone());
+                let routes = (kernel.reverse_path.clone(), kernel.return_path.clone());
                 let warnings = kernel.warnings.clone();
-                let followed = inside::follow(outside, inside, &kernel.netfilter, routes, warnings);
+                let followed =
+                    internal_interfaces::spawn_monitor(outside, inside, &kernel.netfilter, routes, warnings);
                 if let Err(error) = followed {
                     tracing::warn!("{error}; containers that start later cannot use the VIPs");
                 }
@@ -218,31 +225,36 @@ impl Kernel {
     }
 
     /// Updates the VIPs and host addresses that an internal interface must not lead to.
-    pub fn keep_apart_from(&self, shared: Vec<IpAddr>, hosts: Vec<IpAddr>) {
-        self.outside.send_modify(|outside| (outside.shared, outside.hosts) = (shared, hosts));
+    pub fn set_external_addresses(&self, shared: Vec<IpAddr>, hosts: Vec<IpAddr>) {
+        self.outside.send_modify(|outside| (outside.vips, outside.hosts) = (shared, hosts));
     }
 
     /// Changes the VIPs and services without interrupting traffic. The rules cover each address for as long as the
     /// interface has it.
-    pub async fn change(&self, before: &[IpAddr], wanted: Wanted, sources: &Sources) -> Result<()> {
+    pub async fn change(&self, before: &[IpAddr], wanted: DesiredState, sources: &Sources) -> Result<()> {
         let mut path = self.path.lock().await;
-        path.named = wanted.device.clone();
-        let Wanted { device, device_mac, indexes, .. } = &path.wanted;
-        let mut wanted =
-            Wanted { device: device.clone(), device_mac: *device_mac, indexes: *indexes, ..wanted };
+        path.configured_name = wanted.interface.clone();
+        let DesiredState { interface, interface_mac, indexes, .. } = &path.wanted;
+        let mut wanted = DesiredState {
+            interface: interface.clone(),
+            interface_mac: *interface_mac,
+            indexes: *indexes,
+            ..wanted
+        };
         // If a step fails, the next check retries with these rules.
         path.wanted = wanted.clone();
         let based = path.based.take();
-        let gateway = renew_gateway(&self.links, &mut wanted).await?;
+        let gateway = reconcile_gateway(&self.links, &mut wanted).await?;
         path.wanted = wanted.clone();
         // The event loop waits for this, so install the rules a second time only if addresses are being removed.
         let gone: Vec<IpAddr> = before.iter().copied().filter(|vip| !wanted.vips.contains(vip)).collect();
         let mut both = wanted.clone();
         both.vips.extend(&gone);
         self.netfilter.rebase(both, sources.clone()).await?;
-        path.based = based.map(|based| packet_path::Base { gateway: packet_path::side(&gateway), ..based });
+        path.based = based
+            .map(|based| packet_path::Base { gateway: packet_path::gateway_identity(&gateway), ..based });
         path.replaced = true;
-        self.ensure_patiently(&mut path).await?;
+        self.ensure_with_retry(&mut path).await?;
         if !gone.is_empty() {
             let based = path.based.take();
             self.netfilter.rebase(wanted, Sources::new()).await?;
@@ -253,8 +265,8 @@ impl Kernel {
 
     /// Returns whether this host is known to be unable to serve clients of the given IP version. Delivery probes do not
     /// detect these failures, because they come from neighbours and need no reply.
-    pub fn fails_clients(&self, version: IpVersion) -> bool {
-        self.way_back.is_lost(version)
+    pub fn cannot_serve(&self, version: IpVersion) -> bool {
+        self.return_path.is_broken(version)
             || match version {
                 IpVersion::V4 => self.reverse_path.drops_clients(),
                 IpVersion::V6 => self.lacks_ipv6.load(Ordering::Relaxed),
@@ -262,29 +274,29 @@ impl Kernel {
     }
 
     /// Returns the service interface as of the last check.
-    pub async fn service_device(&self) -> ServiceDevice {
+    pub async fn service_interface(&self) -> ServiceInterface {
         self.path.lock().await.service.clone()
     }
 
     /// Returns a description of the conflict if another interface of this host has a VIP.
-    pub async fn other_device(&self) -> Result<Option<String>> {
+    pub async fn describe_local_conflict(&self) -> Result<Option<String>> {
         let vips = self.path.lock().await.wanted.vips.clone();
-        self.links.foreign_holder(&vips).await
+        self.links.describe_local_conflict(&vips).await
     }
 
     /// Sends gratuitous ARP and unsolicited neighbour advertisements for the VIPs and for the real servers' gateway.
     /// This is skipped if something else has the address, because it would lose its clients.
     pub async fn announce(&self) -> Result<()> {
         let wanted = self.path.lock().await.wanted.clone();
-        if self.links.foreign_holder(&wanted.vips).await?.is_some() {
+        if self.links.describe_local_conflict(&wanted.vips).await?.is_some() {
             return Ok(());
         }
         let gateway = match &wanted.gateway {
-            Some(gateway) => Some(servers_side(&self.links, &wanted, gateway).await?),
+            Some(gateway) => Some(for_gateway(&self.links, &wanted, gateway).await?),
             None => None,
         };
         for wanted in [Some(wanted), gateway].into_iter().flatten() {
-            if conflict::other_machine(&wanted).await?.is_none() {
+            if conflict::describe_conflict(&wanted).await?.is_none() {
                 conflict::announce(wanted).await?;
             }
         }
@@ -295,7 +307,7 @@ impl Kernel {
     pub async fn tear_down(&self) -> Vec<Failure> {
         let service = {
             let mut path = self.path.lock().await;
-            path.ended = true;
+            path.torn_down = true;
             path.service.clone()
         };
         // The XDP program may have changed since the interface was last checked.
@@ -306,7 +318,7 @@ impl Kernel {
         // packets for the VIP.
         let routes = self.links.set_routes(&BTreeSet::new()).await;
         let gateway = self.links.remove(&names().gateway).await;
-        let device = gateway.and(self.links.remove(&names().shared).await).map(drop);
+        let device = gateway.and(self.links.remove(&names().vip_interface).await).map(drop);
         // The rules that mask the cluster MAC must remain for as long as the interface exists.
         let rules = match &device {
             Ok(()) => self.netfilter.remove().await,
@@ -319,12 +331,15 @@ impl Kernel {
 
 /// Creates the real servers' gateway interface, or removes one left by a previous configuration. A new interface stays
 /// down until the rules that mask its MAC are installed.
-async fn renew_gateway(links: &Links, wanted: &mut Wanted) -> Result<Option<(ServiceDevice, Device)>> {
+async fn reconcile_gateway(
+    links: &Links,
+    wanted: &mut DesiredState,
+) -> Result<Option<(ServiceInterface, Interface)>> {
     match wanted.gateway {
-        Some(_) => links.refuse_foreign_device(&names().gateway).await?,
+        Some(_) => links.ensure_no_name_conflict(&names().gateway).await?,
         None => drop(links.remove(&names().gateway).await?),
     }
-    packet_path::gateway_device(links, wanted).await
+    packet_path::ensure_gateway_interface(links, wanted).await
 }
 
 /// Describes what [`clean`] found and removed.
@@ -339,7 +354,7 @@ pub struct Cleaned {
 
 /// Removes everything that an agent left behind.
 pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
-    let mut sysctls = sysctl::Changed::load(run_dir, warnings)?;
+    let mut sysctls = sysctl::SavedSysctls::load(run_dir, warnings)?;
     let links = Links::open()?;
     for device in links.with_xdp().await? {
         if links.other_instance(device.index).await?.is_none() {
@@ -348,10 +363,10 @@ pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
     }
     links.set_routes(&BTreeSet::new()).await?;
     links.remove(&names().gateway).await?;
-    let device = links.remove(&names().shared).await?;
+    let device = links.remove(&names().vip_interface).await?;
     links.remove_legacy_routing(false).await?;
-    let rules = netfilter::remove_left_over().await?;
-    let settings = if has_others() { Vec::new() } else { sysctls.paths() };
+    let rules = netfilter::remove_stale_rules().await?;
+    let settings = if other_instances_exist() { Vec::new() } else { sysctls.paths() };
     sysctls.restore()?;
     Ok(Cleaned { device, rules, settings })
 }

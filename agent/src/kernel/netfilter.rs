@@ -17,14 +17,14 @@ use std::time::Duration;
 use onemac_core::node::Sources;
 use onemac_core::time::Time;
 use onemac_rules::netlink::Error;
-use onemac_rules::{Forward, MacAddr, Probed, Service, SliceState, Wanted};
-use tokio::sync::{Notify, mpsc as answers, oneshot};
+use onemac_rules::{DesiredState, Forward, MacAddr, ProbeArrivals, Service, SliceState};
+use tokio::sync::{Notify, mpsc as async_mpsc, oneshot};
 
-use self::lease::Keeper;
+use self::lease::LeaseHandle;
 use self::thread_state::State;
 use self::watch::Watch;
 use super::gate::Gate;
-use super::xdp::Sieve;
+use super::xdp::XdpFilter;
 use crate::config::instance;
 use crate::observe::warnings::Warnings;
 use crate::util::error::{Failure, Result};
@@ -32,8 +32,8 @@ use crate::util::error::{Failure, Result};
 /// A handle to the netfilter thread. Dropping it stops the thread and leaves the rules in place.
 pub struct Netfilter {
     requests: mpsc::Sender<Request>,
-    lease: Keeper,
-    turned: Arc<Notify>,
+    lease: LeaseHandle,
+    state_changed: Arc<Notify>,
     renewed: Arc<AtomicU64>,
     foreign: Arc<AtomicBool>,
 }
@@ -62,7 +62,7 @@ pub struct RulesState {
 #[derive(Clone, Copy, Debug)]
 pub struct Traces {
     /// Probe counters for IPv4 and IPv6.
-    pub probed: [Probed; 2],
+    pub probed: [ProbeArrivals; 2],
     /// How long probes have been traced through to the input rules.
     pub traced_for: Duration,
 }
@@ -80,9 +80,9 @@ pub struct Shared {
     pub gate: Gate,
     pub warnings: Warnings,
     /// Notified when the rules are installed, lost or repaired.
-    pub turned: Arc<Notify>,
+    pub state_changed: Arc<Notify>,
     /// Whether a check is queued because another process committed a change.
-    pub news: Arc<AtomicBool>,
+    pub check_queued: Arc<AtomicBool>,
     /// Whether another process has committed a change since this flag was last read.
     pub foreign: Arc<AtomicBool>,
     /// Time until which the renewed kernel lease is guaranteed to be valid. Reset to 0 when read.
@@ -93,19 +93,19 @@ enum Request {
     /// Set these slice states and report [`Committed`].
     Change { change: u64, services: Vec<Service>, elsewhere: BTreeSet<(IpAddr, u16)> },
     /// Replace the addresses and services, keeping the slice states.
-    Rebase { wanted: Box<Wanted>, sources: Sources, done: oneshot::Sender<bool> },
+    Rebase { wanted: Box<DesiredState>, sources: Sources, done: oneshot::Sender<bool> },
     /// Replace the list of internal interfaces.
-    Inside(BTreeSet<u32>),
+    InternalInterfaces(BTreeSet<u32>),
     /// Replace the real servers of forwarded services.
     Forward(Vec<Forward>),
     /// Also accept delivery probes from these MAC addresses.
-    ProbesOf(BTreeSet<MacAddr>),
+    AllowProbesFrom(BTreeSet<MacAddr>),
     /// Read the delivery probe counters, replying with `None` on failure. If `trace` is set, also start counting probes
     /// in the input rules.
-    Probed { trace: bool, done: oneshot::Sender<Option<Traces>> },
+    ProbeCounters { trace: bool, done: oneshot::Sender<Option<Traces>> },
     /// Reply once all earlier requests have completed.
     Finish { done: oneshot::Sender<()> },
-    /// The lease was renewed. Sent only when requested with [`Keeper::tell_once`].
+    /// The lease was renewed. Sent only when requested with [`LeaseHandle::notify_on_next_renewal`].
     Renewed,
     /// The lease could not be renewed. `installs` is the installation count at the time of the failure.
     Repair { error: Error, installs: u64 },
@@ -122,14 +122,14 @@ impl Netfilter {
     /// run are kept and returned. The XDP program is kept in sync with the rules. The thread never blocks on the
     /// returned channel.
     pub async fn install(
-        wanted: Wanted,
+        wanted: DesiredState,
         take_over: bool,
         shared: Shared,
-        sieve: Sieve,
-    ) -> Result<(Self, Leftover, answers::UnboundedReceiver<Committed>)> {
-        let turned = Arc::clone(&shared.turned);
-        let (committed, commits) = answers::unbounded_channel();
-        let (news, renewed) = (Arc::clone(&shared.news), Arc::clone(&shared.renewed));
+        sieve: XdpFilter,
+    ) -> Result<(Self, Leftover, async_mpsc::UnboundedReceiver<Committed>)> {
+        let state_changed = Arc::clone(&shared.state_changed);
+        let (committed, commits) = async_mpsc::unbounded_channel();
+        let (news, renewed) = (Arc::clone(&shared.check_queued), Arc::clone(&shared.renewed));
         let foreign = Arc::clone(&shared.foreign);
         let (requests, inbox) = mpsc::channel();
         let (done, installed) = oneshot::channel();
@@ -145,8 +145,8 @@ impl Netfilter {
                 state.serve(&inbox, &committed);
             }
         })?;
-        let (leftover, lease) = installed.await.map_err(|_| thread_gone())?.map_err(Failure::failed)?;
-        Ok((Netfilter { requests, lease, turned, renewed, foreign }, leftover, commits))
+        let (leftover, lease) = installed.await.map_err(|_| thread_exited())?.map_err(Failure::failed)?;
+        Ok((Netfilter { requests, lease, state_changed, renewed, foreign }, leftover, commits))
     }
 
     /// Sets the kernel's slice states to exactly these, valid until `lease_until`. For slices that this host holds as a
@@ -159,14 +159,14 @@ impl Netfilter {
         elsewhere: BTreeSet<(IpAddr, u16)>,
         lease_until: Option<Time>,
     ) {
-        self.lease.keep(lease_until);
+        self.lease.set_deadline(lease_until);
         let _ = self.requests.send(Request::Change { change, services, elsewhere });
     }
 
     /// Replaces the rules for a new set of addresses and services. The lease and the slice states of the remaining
     /// services are kept.
-    pub async fn rebase(&self, wanted: Wanted, sources: Sources) -> Result<()> {
-        match self.ask(|done| Request::Rebase { wanted: Box::new(wanted), sources, done }).await? {
+    pub async fn rebase(&self, wanted: DesiredState, sources: Sources) -> Result<()> {
+        match self.call(|done| Request::Rebase { wanted: Box::new(wanted), sources, done }).await? {
             true => Ok(()),
             false => Err(Failure::failed(
                 "the kernel rejected the nftables rules for the new configuration; the previous log \
@@ -175,60 +175,60 @@ impl Netfilter {
         }
     }
 
-    /// Returns a function that replaces the list of internal interfaces (see [`Wanted::inside`]). The function returns
+    /// Returns a function that replaces the list of internal interfaces (see [`DesiredState::internal_interfaces`]). The function returns
     /// `false` once the thread has exited.
-    pub fn insider(&self) -> impl Fn(BTreeSet<u32>) -> bool + Send + use<> {
+    pub fn internal_interface_updater(&self) -> impl Fn(BTreeSet<u32>) -> bool + Send + use<> {
         let requests = self.requests.clone();
-        move |devices| requests.send(Request::Inside(devices)).is_ok()
+        move |devices| requests.send(Request::InternalInterfaces(devices)).is_ok()
     }
 
-    /// Returns a function that replaces the real servers (see [`Wanted::forwards`]).
-    pub fn forwarder(&self) -> impl Fn(Vec<Forward>) + Send + use<> {
+    /// Returns a function that replaces the real servers (see [`DesiredState::forwards`]).
+    pub fn forward_updater(&self) -> impl Fn(Vec<Forward>) + Send + use<> {
         let requests = self.requests.clone();
         move |forwards| drop(requests.send(Request::Forward(forwards)))
     }
 
     /// Adds MAC addresses from which delivery probes are accepted.
-    pub fn take_probes_of(&self, hosts: BTreeSet<MacAddr>) {
-        let _ = self.requests.send(Request::ProbesOf(hosts));
+    pub fn allow_probes_from(&self, hosts: BTreeSet<MacAddr>) {
+        let _ = self.requests.send(Request::AllowProbesFrom(hosts));
     }
 
     /// Requests the counters of recent delivery probes from the thread. Probes are traced through to the input rules
     /// for as long as requests keep arriving with `trace` set.
-    pub fn probed(&self, trace: bool) -> oneshot::Receiver<Option<Traces>> {
+    pub fn probe_counters(&self, trace: bool) -> oneshot::Receiver<Option<Traces>> {
         let (done, answer) = oneshot::channel();
-        let _ = self.requests.send(Request::Probed { trace, done });
+        let _ = self.requests.send(Request::ProbeCounters { trace, done });
         answer
     }
 
     /// Checks that the rules are intact and repairs them if not.
     pub async fn check(&self) -> Result<RulesState> {
-        self.ask(|done| Request::Check { done: Some(done) }).await
+        self.call(|done| Request::Check { done: Some(done) }).await
     }
 
     /// Brings the macvlan interface up, provided that the rules are installed.
     pub async fn open(&self) -> Result<()> {
-        self.ask(|done| Request::Open { done }).await?.map_err(Failure::failed)
+        self.call(|done| Request::Open { done }).await?.map_err(Failure::failed)
     }
 
     /// Waits until the rules are installed, lost or repaired.
-    pub async fn turned(&self) {
-        self.turned.notified().await;
+    pub async fn state_changed(&self) {
+        self.state_changed.notified().await;
     }
 
     /// Returns whether another process has changed any rules on this host since the last call.
-    pub fn others_have_changed(&self) -> bool {
+    pub fn take_external_change(&self) -> bool {
         self.foreign.swap(false, Ordering::AcqRel)
     }
 
     /// Waits until the kernel has applied all earlier requests.
     pub async fn finish(&self) {
-        let _ = self.ask(|done| Request::Finish { done }).await;
+        let _ = self.call(|done| Request::Finish { done }).await;
     }
 
     /// Extends the kernel's lease to `lease_until`. The result is available from [`Netfilter::renewed`].
     pub fn renew(&self, lease_until: Time) {
-        self.lease.keep(Some(lease_until));
+        self.lease.set_deadline(Some(lease_until));
     }
 
     /// Returns the time until which the kernel's lease is guaranteed to be valid, if a renewal has succeeded since the
@@ -239,22 +239,22 @@ impl Netfilter {
 
     /// Removes the rules and stops the thread.
     pub async fn remove(&self) -> Result<()> {
-        self.ask(|done| Request::Remove { done }).await?.map(drop).map_err(Failure::failed)
+        self.call(|done| Request::Remove { done }).await?.map(drop).map_err(Failure::failed)
     }
 
-    async fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> Result<T> {
+    async fn call<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> Result<T> {
         let (done, answer) = oneshot::channel();
         let _ = self.requests.send(request(done));
-        answer.await.map_err(|_| thread_gone())
+        answer.await.map_err(|_| thread_exited())
     }
 }
 
 /// Removes the rules left behind by a dead agent. Returns whether there were any.
-pub async fn remove_left_over() -> Result<bool> {
-    let removed = tokio::task::spawn_blocking(|| instance::rules()?.remove()).await;
-    removed.map_err(|_| thread_gone())?.map_err(Failure::failed)
+pub async fn remove_stale_rules() -> Result<bool> {
+    let removed = tokio::task::spawn_blocking(|| instance::open_netfilter()?.remove()).await;
+    removed.map_err(|_| thread_exited())?.map_err(Failure::failed)
 }
 
-fn thread_gone() -> Failure {
+fn thread_exited() -> Failure {
     Failure::failed("the netfilter thread has ended unexpectedly")
 }

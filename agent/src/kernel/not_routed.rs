@@ -9,7 +9,12 @@ const KEY: &str = "router off";
 
 /// Raises or clears the warning. `destinations` lists the destination addresses of packets that the rules recently
 /// dropped.
-pub(super) fn judge(destinations: &[IpAddr], own: &[HostAddress], service: u32, warnings: &Warnings) {
+pub(super) fn update_warning(
+    destinations: &[IpAddr],
+    own: &[HostAddress],
+    service: u32,
+    warnings: &Warnings,
+) {
     // A packet for a neighbour comes from a stale ARP entry, for example that of a former VIP.
     let is_neighbour = |to: &IpAddr| own.iter().any(|it| it.interface == service && it.address.contains(to));
     let is_link_local = |to: &IpAddr| matches!(to, IpAddr::V6(to) if to.is_unicast_link_local());

@@ -13,7 +13,7 @@ use socket2::{Domain, SockFilter, Socket, Type};
 
 /// A socket that receives incoming frames of one ethertype on one interface.
 pub struct PacketSocket {
-    socket: Closing,
+    socket: BackgroundClose,
     index: u32,
     /// Whether the interface has gone down since the socket was opened.
     went_down: AtomicBool,
@@ -23,11 +23,11 @@ impl PacketSocket {
     /// Opens a socket on the interface with this index. `ethertype` is in host byte order, and `ETH_P_ALL` matches
     /// every frame. Requires CAP_NET_RAW.
     pub fn open(index: u32, ethertype: u16) -> io::Result<Self> {
-        Self::open_for(index, ethertype, &[])
+        Self::open_with_filter(index, ethertype, &[])
     }
 
     /// Opens a socket with a classic BPF filter. An empty program accepts all frames.
-    pub fn open_for(index: u32, ethertype: u16, program: &[SockFilter]) -> io::Result<Self> {
+    pub fn open_with_filter(index: u32, ethertype: u16, program: &[SockFilter]) -> io::Result<Self> {
         // With no protocol, the socket receives nothing until it is bound. With one, it would start out listening on
         // all interfaces, and rebinding it would cost a kernel grace period, which is long on a busy machine.
         let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
@@ -36,7 +36,7 @@ impl PacketSocket {
             socket.attach_filter(program)?;
         }
         nix::sys::socket::bind(socket.as_raw_fd(), &link_address(index, ethertype.to_be()))?;
-        Ok(PacketSocket { socket: Closing(Some(socket)), index, went_down: AtomicBool::new(false) })
+        Ok(PacketSocket { socket: BackgroundClose(Some(socket)), index, went_down: AtomicBool::new(false) })
     }
 
     /// Returns the file descriptor, for callers that poll for frames.
@@ -47,7 +47,7 @@ impl PacketSocket {
     /// Returns whether the socket is bound to this interface and the interface has not gone down since. The socket
     /// resumes receiving if the same interface comes back up, but not if it is deleted and recreated, even with the
     /// same index.
-    pub fn is_on(&self, index: u32) -> bool {
+    pub fn is_bound_to(&self, index: u32) -> bool {
         self.index == index && !self.went_down.load(Ordering::Relaxed)
     }
 
@@ -55,12 +55,12 @@ impl PacketSocket {
     pub fn send(&self, frame: &[u8]) -> io::Result<()> {
         let to = link_address(self.index, 0);
         let sent = sendto(self.socket.as_raw_fd(), frame, &to, MsgFlags::MSG_DONTWAIT);
-        self.notice(sent.err());
+        self.record_error(sent.err());
         Ok(sent.map(drop)?)
     }
 
     /// Reads a pending frame without blocking and returns its length.
-    pub fn receive_now(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
+    pub fn try_receive(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         self.length(recv(self.socket.as_raw_fd(), buffer, MsgFlags::MSG_DONTWAIT))
     }
 
@@ -82,7 +82,7 @@ impl PacketSocket {
             Err(Errno::EAGAIN | Errno::EINTR) => Ok(None),
             // This is not fatal, since the interface may come back up.
             Err(Errno::ENETDOWN) => {
-                self.notice(received.err());
+                self.record_error(received.err());
                 Ok(None)
             }
             Err(error) => Err(error.into()),
@@ -91,7 +91,7 @@ impl PacketSocket {
 
     /// Records whether the error means that the interface is down. The kernel reports this only once, on the next read
     /// or send.
-    fn notice(&self, error: Option<Errno>) {
+    fn record_error(&self, error: Option<Errno>) {
         if matches!(error, Some(Errno::ENETDOWN | Errno::ENXIO)) {
             self.went_down.store(true, Ordering::Relaxed);
         }
@@ -100,9 +100,9 @@ impl PacketSocket {
 
 /// A socket that is closed on a background thread. Closing an AF_PACKET socket waits for a kernel grace period, which
 /// takes 10 ms, or 100 ms if all CPUs are busy.
-struct Closing(Option<Socket>);
+struct BackgroundClose(Option<Socket>);
 
-impl Deref for Closing {
+impl Deref for BackgroundClose {
     type Target = Socket;
 
     fn deref(&self) -> &Socket {
@@ -110,7 +110,7 @@ impl Deref for Closing {
     }
 }
 
-impl Drop for Closing {
+impl Drop for BackgroundClose {
     fn drop(&mut self) {
         let socket = self.0.take();
         // If the thread cannot be spawned, the socket is closed on this one.

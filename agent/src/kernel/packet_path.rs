@@ -14,22 +14,22 @@ use std::time::{Duration, Instant};
 use onemac_core::node::Sources;
 use onemac_rules::sysctl::Sysctl;
 use onemac_rules::{
-    Gateway, Indexes, MacAddr, RealServer, ServerPlace, Wanted, joined_group, shared_device_mac,
+    DesiredState, Gateway, Indexes, MacAddr, RealServer, ServerLocation, joined_group, macvlan_mac,
 };
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use super::fence::Fence;
 use super::host_addresses::{self, HostAddress};
-use super::link::{Device, Events, Links, ServiceDevice};
+use super::link::{Events, Interface, Links, ServiceInterface};
 use super::membership::Membership;
-use super::open_settings::OpenSettings;
 use super::routes::{self, Route};
+use super::sysctl_cache::SysctlCache;
 use super::{Kernel, not_routed, sysctl};
 use crate::config::instance::names;
 use crate::control::messages::Problem;
 use crate::director::neighbours;
-use crate::observe::events::{Kind, News};
+use crate::observe::events::{Kind, NewEvent};
 use crate::util::error::Result;
 
 /// Interval between full checks. Notifications alone are not enough, because the kernel sends none for sysctl changes
@@ -37,7 +37,7 @@ use crate::util::error::Result;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout for a check, after which the kernel's reply is considered lost.
-const ANSWER: Duration = Duration::from_secs(30);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Minimum MTU for IPv6, in bytes (RFC 8200, 5).
 pub const IPV6_MTU: u32 = 1280;
@@ -46,28 +46,28 @@ pub const IPV6_MTU: u32 = 1280;
 const IPV6: &str = "IPv6";
 
 /// Key of the warning that local clients have no route to other hosts.
-const PROGRAMS: &str = "own programs";
+const LOCAL_CLIENTS: &str = "own programs";
 
 /// Key of the warning that the kernel rejects the tc filters.
 const FENCE: &str = "fence";
 
-/// Number of ruleset repairs within the [`FIGHT`] window that indicates interference by another process. A firewall
+/// Number of ruleset repairs within the [`INTERFERENCE`] window that indicates interference by another process. A firewall
 /// reload causes one or two repairs and interrupts only this host's clients for a few milliseconds, so a burst of
 /// reloads should not make the host release its slices.
 const RULE_REPAIRS: usize = 100;
 
 /// This many repairs within this window indicate that another process keeps undoing the agent's changes. The condition
 /// clears after a full window without repairs.
-const FIGHT: (usize, Duration) = (20, Duration::from_secs(10));
+const INTERFERENCE: (usize, Duration) = (20, Duration::from_secs(10));
 
 /// The desired state of the packet path, and the interfaces it was last set up on.
 pub(super) struct PacketPath {
     /// The desired rules, for the service interface as of the last check.
-    pub wanted: Wanted,
+    pub wanted: DesiredState,
     /// Name of the service interface in the configuration.
-    pub named: String,
+    pub configured_name: String,
     /// The service interface as of the last check.
-    pub service: ServiceDevice,
+    pub service: ServiceInterface,
     /// The interfaces for which the rules were last generated.
     pub based: Option<Base>,
     /// Whether the rules have been regenerated since the interface's XDP program was last checked.
@@ -75,12 +75,12 @@ pub(super) struct PacketPath {
     /// Whether the rules were just replaced, in which case the netfilter thread verifies them on its own.
     pub replaced: bool,
     /// Whether the path has been torn down and must not be set up again.
-    pub ended: bool,
+    pub torn_down: bool,
     /// Total number of ruleset repairs as of the last check.
     rule_repairs: u64,
-    fight: Fight,
+    interference: Interference,
     membership: Membership,
-    settings: OpenSettings,
+    settings: SysctlCache,
     /// The routes that were last installed.
     routes: Option<BTreeSet<Route>>,
     /// Indexes of the interfaces that have this agent's version of the fence.
@@ -99,9 +99,9 @@ pub(super) struct Base {
 }
 
 /// An interface created by the agent, with its desired settings.
-struct Made {
+struct ManagedInterface {
     name: &'static str,
-    device: Device,
+    device: Interface,
     mtu: u32,
     addresses: Vec<IpAddr>,
 }
@@ -120,26 +120,26 @@ pub struct PathState {
 }
 
 impl PacketPath {
-    pub fn new(wanted: Wanted, named: String, service: ServiceDevice) -> Self {
+    pub fn new(wanted: DesiredState, configured_name: String, service: ServiceInterface) -> Self {
         PacketPath {
             wanted,
-            named,
+            configured_name,
             service,
             based: None,
             remade: false,
             replaced: false,
-            ended: false,
+            torn_down: false,
             rule_repairs: 0,
-            fight: Fight::default(),
+            interference: Interference::default(),
             membership: Membership::default(),
-            settings: OpenSettings::default(),
+            settings: SysctlCache::default(),
             routes: None,
             fenced: Vec::new(),
         }
     }
 
     fn state(&self, up: bool) -> PathState {
-        let ServiceDevice { index, mac, name, carrier, .. } = &self.service;
+        let ServiceInterface { index, mac, name, carrier, .. } = &self.service;
         PathState { up, carrier: *carrier, index: *index, mac: mac.0, name: name.clone() }
     }
 }
@@ -148,15 +148,15 @@ impl Kernel {
     /// Brings everything into the desired state and returns a description of each repair.
     pub(super) async fn ensure(&self, path: &mut PacketPath) -> Result<Vec<String>> {
         let mut repairs = Vec::new();
-        let service = self.follow(path).await?;
-        let takes_v6 = self.judge_ipv6(&path.wanted.vips, &service)?;
+        let service = self.find_service_interface(path).await?;
+        let takes_v6 = self.check_ipv6(&path.wanted.vips, &service)?;
         if path.wanted.router {
-            sysctl::ensure_forwards(&service.name, &path.wanted.vips)?;
+            sysctl::require_forwarding(&service.name, &path.wanted.vips)?;
         }
-        let shared = self.shared_device(path, &service, &mut repairs).await?;
-        let gateway = gateway_device(&self.links, &mut path.wanted).await?;
+        let shared = self.ensure_macvlan(path, &service, &mut repairs).await?;
+        let gateway = ensure_gateway_interface(&self.links, &mut path.wanted).await?;
         let made = indices(&shared, &gateway);
-        self.gate.stand_on(made.clone());
+        self.gate.set_interfaces(made.clone());
         let own = self.links.host_addresses(&made).await?;
         let macs = [shared.mac, gateway.as_ref().and_then(|(_, device)| device.mac)];
         self.ensure_fences(path, made.into_iter().zip(macs.into_iter().flatten()).collect(), &mut repairs)
@@ -164,11 +164,11 @@ impl Kernel {
         let base = Base {
             service: (service.index, service.name.clone(), service.mac),
             shared: shared.index,
-            gateway: side(&gateway),
+            gateway: gateway_identity(&gateway),
         };
         if path.based.as_ref() != Some(&base) {
-            self.sysctls.lock().rename(&path.wanted.device, &service.name)?;
-            (path.wanted.device, path.wanted.device_mac) = (service.name.clone(), service.mac);
+            self.sysctls.lock().rename(&path.wanted.interface, &service.name)?;
+            (path.wanted.interface, path.wanted.interface_mac) = (service.name.clone(), service.mac);
             path.wanted.indexes = indexes(&self.links, &service, &shared).await?;
             // The base is unknown until the rules have been reinstalled.
             path.based = None;
@@ -184,7 +184,7 @@ impl Kernel {
         } else if !std::mem::take(&mut path.replaced) {
             let rules = self.netfilter.check().await?;
             path.rule_repairs = rules.repairs;
-            not_routed::judge(&rules.not_routed, &own, service.index, &self.warnings);
+            not_routed::update_warning(&rules.not_routed, &own, service.index, &self.warnings);
             if let Some(why) = rules.refused {
                 return Err(failed!("the nftables rules are not installed: {why}"));
             }
@@ -200,51 +200,55 @@ impl Kernel {
         let index = shared.index;
         let (mtu, mut held) = (path.service.mtu, addresses(&path.wanted));
         held.retain(|address| takes_v6 || address.is_ipv4());
-        let mut all = vec![Made { name: &names().shared, device: shared, mtu, addresses: held }];
+        let mut all =
+            vec![ManagedInterface { name: &names().vip_interface, device: shared, mtu, addresses: held }];
         if let Some(((on, device), wanted)) = gateway.zip(path.wanted.gateway.as_ref()) {
-            all.push(Made {
+            all.push(ManagedInterface {
                 name: &names().gateway,
                 device,
                 mtu: on.mtu,
                 addresses: wanted.addresses.clone(),
             });
         }
-        for Made { name, device, mtu, .. } in &all {
+        for ManagedInterface { name, device, mtu, .. } in &all {
             if !device.arp || device.mtu != *mtu {
                 let arp = if device.arp { "on" } else { "off" };
                 repairs.push(format!("{name} had MTU {} and ARP {arp}", device.mtu));
                 // Set the MTU first, because an interface whose MTU is too small for IPv6 has no IPv6 sysctls.
-                self.links.fit(name, device.index, *mtu).await?;
+                self.links.set_mtu_and_enable_arp(name, device.index, *mtu).await?;
             }
         }
         let (of_shared, mut of_service) = settings(&path.wanted, takes_v6);
         of_service.extend(forwarding(&path.wanted).await?);
-        if !path.settings.are_met(of_shared.iter().chain(&of_service)) {
+        if !path.settings.all_satisfied(of_shared.iter().chain(&of_service)) {
             let mut sysctls = self.sysctls.lock();
-            repairs.extend(sysctls.make_way(&of_shared)?);
+            repairs.extend(sysctls.clear_global_overrides(&of_shared)?);
             repairs.extend(sysctls.apply(&of_service)?);
             // The macvlan's sysctls are removed with it, so they do not need to be restored.
-            repairs.extend(sysctl::apply_unremembered(&of_shared)?);
+            repairs.extend(sysctl::apply_without_saving(&of_shared)?);
         }
         self.protect_other_interfaces(&own, path)?;
         if let Some(made) = all.iter().find(|made| !made.device.up) {
             // This does not count as a repair if the agent itself took the interfaces down because the rules were
             // missing.
-            if !self.gate.is_shut() {
+            if !self.gate.is_down() {
                 repairs.push(format!("{} was down", made.name));
             }
             self.netfilter.open().await?;
         }
         let cluster_mac = path.wanted.cluster_mac;
-        if cluster_mac.is_group() && self.links.hear_group(&names().shared, index, cluster_mac).await? {
-            repairs.push(format!("{} lacked the multicast address {cluster_mac}", names().shared));
+        if cluster_mac.is_multicast()
+            && self.links.add_multicast_mac(&names().vip_interface, index, cluster_mac).await?
+        {
+            repairs.push(format!("{} lacked the multicast address {cluster_mac}", names().vip_interface));
         }
-        for Made { name, device, addresses, .. } in &all {
+        for ManagedInterface { name, device, addresses, .. } in &all {
             repairs.extend(self.links.set_addresses(name, device.index, addresses).await?);
         }
         path.membership.report(&path.wanted, &path.service);
         let sources = host_addresses::sources(&own, path.service.index);
-        let wanted = routes::wanted(&all[0].addresses, &path.wanted.prefixes, &sources, &path.service, index);
+        let wanted =
+            routes::desired_routes(&all[0].addresses, &path.wanted.prefixes, &sources, &path.service, index);
         self.ensure_routes(path, wanted).await;
         Ok(repairs)
     }
@@ -275,7 +279,7 @@ impl Kernel {
             format!(
                 "the kernel refuses the tc filters on {} ({}), so `nft flush ruleset` on this host can reset the connections of \
                  other hosts",
-                names().shared,
+                names().vip_interface,
                 errno.desc()
             )
         });
@@ -306,7 +310,7 @@ impl Kernel {
             )
         });
         self.warnings.set(
-            PROGRAMS,
+            LOCAL_CLIENTS,
             what,
             "the agent tries again every second; see `ip route show table all proto 147`",
         );
@@ -314,8 +318,8 @@ impl Kernel {
 
     /// Returns `false` if there is an IPv6 VIP but the service interface cannot use IPv6. Such a host continues with
     /// IPv4 only, and other hosts take over its slices if IPv6 clients can reach them.
-    fn judge_ipv6(&self, vips: &[IpAddr], service: &ServiceDevice) -> Result<bool> {
-        let refused = refuses_ipv6(service).filter(|_| vips.iter().any(IpAddr::is_ipv6));
+    fn check_ipv6(&self, vips: &[IpAddr], service: &ServiceInterface) -> Result<bool> {
+        let refused = ipv6_problem(service).filter(|_| vips.iter().any(IpAddr::is_ipv6));
         self.lacks_ipv6.store(refused.is_some(), Ordering::Relaxed);
         match refused {
             None => self.warnings.clear(IPV6),
@@ -330,10 +334,10 @@ impl Kernel {
 
     /// Finds the service interface, even if it was renamed. If it was deleted, falls back to the interface with the
     /// configured name.
-    async fn follow(&self, path: &PacketPath) -> Result<ServiceDevice> {
+    async fn find_service_interface(&self, path: &PacketPath) -> Result<ServiceInterface> {
         let before = &path.service;
         let mut device = self.links.by_index(before.index).await?;
-        for name in [&path.named, &before.name] {
+        for name in [&path.configured_name, &before.name] {
             if device.is_none() {
                 device = self.links.by_name(name).await?;
             }
@@ -344,40 +348,40 @@ impl Kernel {
                 before.name
             ));
         };
-        let (named, name) = (&path.named, &device.name);
+        let (named, name) = (&path.configured_name, &device.name);
         let what = (name != named).then(|| format!("service interface {named} is now called {name}"));
         let advice =
             format!("set `interface: {name}` for this host in the config file, or rename the interface back");
         self.warnings.set("service-device", what, advice);
-        device.service()
+        device.into_service_interface()
     }
 
-    async fn shared_device(
+    async fn ensure_macvlan(
         &self,
         path: &PacketPath,
-        service: &ServiceDevice,
+        service: &ServiceInterface,
         repairs: &mut Vec<String>,
-    ) -> Result<Device> {
-        let mac = shared_device_mac(path.wanted.cluster_mac);
+    ) -> Result<Interface> {
+        let mac = macvlan_mac(path.wanted.cluster_mac);
         if let Some(Base { shared, .. }) = path.based
             && let Some(found) = self.links.by_index(shared).await?
             && found.macvlan_on.is_some()
             && found.mac == Some(mac)
         {
-            if found.macvlan_on == Some(service.index) && found.name == names().shared {
+            if found.macvlan_on == Some(service.index) && found.name == names().vip_interface {
                 return Ok(found);
             }
             self.links.remove(&found.name).await?;
         }
-        let (device, new) = self.links.shared_device(&names().shared, service, mac.0).await?;
+        let (device, new) = self.links.ensure_macvlan(&names().vip_interface, service, mac.0).await?;
         if new {
-            repairs.push(format!("{} was missing", names().shared));
+            repairs.push(format!("{} was missing", names().vip_interface));
         }
         Ok(device)
     }
 
     /// Spawns a task that keeps checking the packet path until it is torn down or the receiver is dropped.
-    pub fn guard(self: &Arc<Self>, first: PathState) -> watch::Receiver<PathState> {
+    pub fn spawn_monitor(self: &Arc<Self>, first: PathState) -> watch::Receiver<PathState> {
         let (tell, state) = watch::channel(first);
         let kernel = Arc::clone(self);
         self.links.runtime.spawn(async move {
@@ -388,17 +392,18 @@ impl Kernel {
                 let interest = {
                     let path = kernel.path.lock().await;
                     let shared = path.based.as_ref().map_or(0, |base| base.shared);
-                    (!path.fight.on).then(|| ([path.service.index, shared], path.named.clone()))
+                    (!path.interference.on)
+                        .then(|| ([path.service.index, shared], path.configured_name.clone()))
                 };
                 if interest.is_none() {
                     // Unsubscribe, because an unread queue would grow without bound.
                     events = None;
                 }
                 let (of, named) = interest.clone().unwrap_or_default();
-                let watched = [named.as_str(), &names().shared];
+                let watched = [named.as_str(), &names().vip_interface];
                 tokio::select! {
                     _ = tick.tick() => {}
-                    goes_on = news(&mut events, &of, &watched), if interest.is_some() => {
+                    goes_on = wait_for_change(&mut events, &of, &watched), if interest.is_some() => {
                         if !goes_on {
                             // The socket has failed and notifications may have been lost. The next check opens a new
                             // one.
@@ -406,7 +411,7 @@ impl Kernel {
                             tick.tick().await;
                         }
                     }
-                    () = kernel.netfilter.turned() => {}
+                    () = kernel.netfilter.state_changed() => {}
                 }
                 if events.is_none() && interest.is_some() {
                     events = Events::open().inspect_err(|error| tracing::warn!("{error}")).ok();
@@ -424,18 +429,18 @@ impl Kernel {
     /// Checks everything once and repairs what it can. Returns `None` if the path has been torn down.
     async fn maintain(&self) -> Option<PathState> {
         let mut path = self.path.lock().await;
-        if path.ended {
+        if path.torn_down {
             return None;
         }
-        let mut outcome = self.ensure_patiently(&mut path).await;
+        let mut outcome = self.ensure_with_retry(&mut path).await;
         if outcome.is_err() {
             // A concurrent change by another process may have made the kernel's reply inconsistent, or the netlink
             // connection may have failed permanently. Reconnect and retry once.
             self.reconnect();
-            outcome = self.ensure_patiently(&mut path).await;
+            outcome = self.ensure_with_retry(&mut path).await;
         }
-        self.reverse_path.look(&self.warnings);
-        let fought = path.fight.on;
+        self.reverse_path.check(&self.warnings);
+        let fought = path.interference.on;
         match &outcome {
             Ok(repairs) => {
                 self.warnings.clear("path");
@@ -444,10 +449,10 @@ impl Kernel {
                         "the agent restored what another program had changed: {}",
                         repairs.join(", ")
                     );
-                    self.warnings.events().tell(News::warning(Kind::Repaired, what));
+                    self.warnings.events().emit(NewEvent::warning(Kind::Repaired, what));
                 }
                 let rules = path.rule_repairs;
-                self.note_fight(&mut path.fight, !repairs.is_empty(), rules, repairs.first());
+                self.track_interference(&mut path.interference, !repairs.is_empty(), rules, repairs.first());
             }
             Err(error) => self.warnings.raise(
                 "path",
@@ -456,20 +461,20 @@ impl Kernel {
                  automatically",
             ),
         }
-        let up = outcome.is_ok() && path.service.carrier && !path.fight.on;
+        let up = outcome.is_ok() && path.service.carrier && !path.interference.on;
         Some(path.state(up))
     }
 
     /// Calls [`Self::ensure`] and retries whenever the kernel does not reply in time. That happens if the reply is lost
     /// or another process holds the kernel's lock, which does not affect this host's traffic.
-    pub(super) async fn ensure_patiently(&self, path: &mut PacketPath) -> Result<Vec<String>> {
+    pub(super) async fn ensure_with_retry(&self, path: &mut PacketPath) -> Result<Vec<String>> {
         loop {
-            if let Ok(outcome) = tokio::time::timeout(ANSWER, self.ensure(path)).await {
+            if let Ok(outcome) = tokio::time::timeout(CHECK_TIMEOUT, self.ensure(path)).await {
                 return outcome;
             }
             tracing::warn!(
                 "the kernel has not replied to a netlink request for {} s; retrying",
-                ANSWER.as_secs()
+                CHECK_TIMEOUT.as_secs()
             );
             self.reconnect();
         }
@@ -482,7 +487,13 @@ impl Kernel {
         }
     }
 
-    fn note_fight(&self, fight: &mut Fight, repaired: bool, rules: u64, what: Option<&String>) {
+    fn track_interference(
+        &self,
+        fight: &mut Interference,
+        repaired: bool,
+        rules: u64,
+        what: Option<&String>,
+    ) {
         let before = fight.on;
         fight.note(Instant::now(), repaired, rules);
         match (before, fight.on) {
@@ -497,7 +508,7 @@ impl Kernel {
                     format!(
                         "find the program with `nft monitor` and `ip monitor`, and stop it; the other hosts \
                          serve this host's clients until there has been no change for {} seconds",
-                        FIGHT.1.as_secs()
+                        INTERFERENCE.1.as_secs()
                     ),
                 );
             }
@@ -515,7 +526,7 @@ impl Kernel {
 
 /// Returns the reason why the service interface cannot use IPv6, if any. Its settings matter because VIP packets arrive
 /// through it.
-fn refuses_ipv6(ServiceDevice { name, mtu, .. }: &ServiceDevice) -> Option<Problem> {
+fn ipv6_problem(ServiceInterface { name, mtu, .. }: &ServiceInterface) -> Option<Problem> {
     let setting = format!("net/ipv6/conf/{name}/disable_ipv6");
     let (what, first) = match sysctl::read(&setting) {
         // The kernel disables IPv6 on an interface with a smaller MTU (RFC 8200, 5).
@@ -532,64 +543,68 @@ fn refuses_ipv6(ServiceDevice { name, mtu, .. }: &ServiceDevice) -> Option<Probl
     Some(Problem::new(what, format!("{first}, then restore the interface's IPv6 address")))
 }
 
-async fn news(events: &mut Option<Events>, of: &[u32], named: &[&str]) -> bool {
+async fn wait_for_change(events: &mut Option<Events>, of: &[u32], named: &[&str]) -> bool {
     match events {
-        Some(events) => events.news(of, named).await,
+        Some(events) => events.wait_for_change(of, named).await,
         None => std::future::pending().await,
     }
 }
 
 /// Creates the real servers' gateway macvlan in the down state, or reuses the existing one. Returns the parent
 /// interface and the macvlan.
-pub(super) async fn gateway_device(
+pub(super) async fn ensure_gateway_interface(
     links: &Links,
-    wanted: &mut Wanted,
-) -> Result<Option<(ServiceDevice, Device)>> {
+    wanted: &mut DesiredState,
+) -> Result<Option<(ServiceInterface, Interface)>> {
     let Some(gateway) = &mut wanted.gateway else { return Ok(None) };
-    let on = servers_device(links, gateway).await?;
-    gateway.device_mac = on.mac;
-    let (device, _) = links.shared_device(&names().gateway, &on, gateway.mac.0).await?;
+    let on = real_server_interface(links, gateway).await?;
+    gateway.interface_mac = on.mac;
+    let (device, _) = links.ensure_macvlan(&names().gateway, &on, gateway.mac.0).await?;
     Ok(Some((on, device)))
 }
 
 /// Returns the interface that faces this gateway's real servers.
-pub(super) async fn servers_device(links: &Links, gateway: &Gateway) -> Result<ServiceDevice> {
-    match links.by_name(&gateway.device).await? {
-        Some(device) => device.service(),
+pub(super) async fn real_server_interface(links: &Links, gateway: &Gateway) -> Result<ServiceInterface> {
+    match links.by_name(&gateway.interface).await? {
+        Some(device) => device.into_service_interface(),
         None => Err(failed!(
             "there is no interface {} on this host, but `gateway` in the config file names it as the \
              interface of the real servers",
-            gateway.device
+            gateway.interface
         )),
     }
 }
 
 /// Returns the indexes of the interfaces to which the rules send frames.
-pub(super) async fn indexes(links: &Links, service: &ServiceDevice, shared: &Device) -> Result<Indexes> {
+pub(super) async fn indexes(
+    links: &Links,
+    service: &ServiceInterface,
+    shared: &Interface,
+) -> Result<Indexes> {
     let macvlan_on_bridge = links.is_bridged(service.index).await?.then_some(shared.index);
-    Ok(Indexes { device: service.index, macvlan_on_bridge })
+    Ok(Indexes { interface: service.index, macvlan_on_bridge })
 }
 
 /// Returns the gateway properties that the rules depend on.
-pub(super) fn side(gateway: &Option<(ServiceDevice, Device)>) -> Option<(MacAddr, u32)> {
+pub(super) fn gateway_identity(gateway: &Option<(ServiceInterface, Interface)>) -> Option<(MacAddr, u32)> {
     gateway.as_ref().map(|(on, device)| (on.mac, device.index))
 }
 
 /// Returns the indices of the interfaces that the agent created.
-pub(super) fn indices(shared: &Device, gateway: &Option<(ServiceDevice, Device)>) -> Vec<u32> {
+pub(super) fn indices(shared: &Interface, gateway: &Option<(ServiceInterface, Interface)>) -> Vec<u32> {
     [shared].into_iter().chain(gateway.iter().map(|(_, device)| device)).map(|device| device.index).collect()
 }
 
 /// Returns the macvlan's addresses, which are the VIPs plus the cluster's multicast group, if any.
-pub(super) fn addresses(wanted: &Wanted) -> Vec<IpAddr> {
+pub(super) fn addresses(wanted: &DesiredState) -> Vec<IpAddr> {
     wanted.vips.iter().copied().chain(joined_group(wanted.cluster_mac).map(IpAddr::V4)).collect()
 }
 
 /// Returns the sysctls that the host needs to DNAT traffic to real servers, if it does so.
-async fn forwarding(wanted: &Wanted) -> Result<Vec<Sysctl>> {
+async fn forwarding(wanted: &DesiredState) -> Result<Vec<Sysctl>> {
     let servers = wanted.forwards.iter().flat_map(|forward| &forward.servers);
     let address = |server: &RealServer| match server.at {
-        ServerPlace::Address { address, .. } => Some(address),
+        ServerLocation::Address { address, .. } => Some(address),
         _ => None,
     };
     let servers: BTreeSet<IpAddr> = servers.filter_map(address).collect();
@@ -598,33 +613,33 @@ async fn forwarding(wanted: &Wanted) -> Result<Vec<Sysctl>> {
     }
     let has = |v4: bool| servers.iter().any(|server| server.is_ipv4() == v4);
     let (has_v4, has_v6) = (has(true), has(false));
-    let mut devices = neighbours::devices(servers).await?;
-    devices.insert(wanted.device.clone());
+    let mut devices = neighbours::egress_interfaces(servers).await?;
+    devices.insert(wanted.interface.clone());
     Ok(onemac_rules::sysctl::forwarding(devices.iter().map(String::as_str), has_v4, has_v6))
 }
 
 /// Returns two lists of sysctls: those of the interfaces that the agent created, and those of their parent interfaces
 /// and the host.
-fn settings(wanted: &Wanted, takes_v6: bool) -> (Vec<Sysctl>, Vec<Sysctl>) {
+fn settings(wanted: &DesiredState, takes_v6: bool) -> (Vec<Sysctl>, Vec<Sysctl>) {
     let of_made = |path: &str| {
-        [&names().shared, &names().gateway].iter().any(|device| path.contains(&format!("/{device}/")))
+        [&names().vip_interface, &names().gateway].iter().any(|device| path.contains(&format!("/{device}/")))
     };
-    onemac_rules::sysctl::of(wanted, takes_v6).into_iter().partition(|s| of_made(&s.path))
+    onemac_rules::sysctl::required_for(wanted, takes_v6).into_iter().partition(|s| of_made(&s.path))
 }
 
 /// Tracks recent repairs to detect another process that keeps undoing the agent's changes.
 #[derive(Debug, Default)]
-struct Fight {
+struct Interference {
     repairs: VecDeque<Instant>,
     rule_repairs: VecDeque<Instant>,
     rules: u64,
     on: bool,
 }
 
-impl Fight {
+impl Interference {
     /// Records a check of the packet path. `rules` is the total number of ruleset repairs since startup.
     fn note(&mut self, now: Instant, repaired: bool, rules: u64) {
-        let (many, span) = FIGHT;
+        let (many, span) = INTERFERENCE;
         let rules = rules.saturating_sub(std::mem::replace(&mut self.rules, rules));
         let rules = usize::try_from(rules).unwrap_or(RULE_REPAIRS).min(RULE_REPAIRS);
         let mut is_frequent = false;
@@ -647,7 +662,7 @@ mod tests {
 
     #[test]
     fn frequent_repairs_count_as_interference_until_they_stop() {
-        let (start, mut fight) = (Instant::now(), Fight::default());
+        let (start, mut fight) = (Instant::now(), Interference::default());
         let at = |ms| start + Duration::from_millis(ms);
         (0..19).for_each(|n| fight.note(at(n * 50), true, 0));
         assert!(!fight.on);
@@ -664,7 +679,7 @@ mod tests {
 
     #[test]
     fn tolerates_firewall_reload_burst_but_not_a_loop() {
-        let (now, mut fight) = (Instant::now(), Fight::default());
+        let (now, mut fight) = (Instant::now(), Interference::default());
         fight.note(now, false, 40);
         assert!(!fight.on);
         fight.note(now, false, 100);

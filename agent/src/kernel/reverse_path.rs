@@ -85,14 +85,14 @@ pub struct ReversePath {
 
 impl ReversePath {
     /// Records the current route and checks the sysctls.
-    pub(super) fn judge(&self, service: &str, route: Option<ReturnRoute>, warnings: &Warnings) {
+    pub(super) fn update_route(&self, service: &str, route: Option<ReturnRoute>, warnings: &Warnings) {
         *self.routes.lock() = (service.to_owned(), route);
-        self.look(warnings);
+        self.check(warnings);
     }
 
     /// Reads the sysctls and updates the warning. They must be polled because the kernel sends no notification when
     /// they change.
-    pub(super) fn look(&self, warnings: &Warnings) {
+    pub(super) fn check(&self, warnings: &Warnings) {
         let (service, route) = self.routes.lock().clone();
         let value = |device: &str| sysctl::read(&format!("net/ipv4/conf/{device}/rp_filter")).unwrap_or(0);
         // The kernel uses the larger of the two values.

@@ -1,7 +1,7 @@
 //! Manages the agent's routes. The agent adds no routing rules or tables, so the host's routing policy is unaffected.
 //!
 //! Each VIP gets a local route that takes precedence over the kernel's. It gives local clients the host's own address
-//! as their source, so that another host can serve them (`rules/src/wanted/hairpin.rs`). It also names the service
+//! as their source, so that another host can serve them (`rules/src/desired/hairpin.rs`). It also names the service
 //! interface, so that servers bound to that interface accept local clients and health checks. A VIP with a prefix
 //! length also gets a route to its subnet.
 
@@ -15,15 +15,17 @@ use netlink_packet_route::route::{
     RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
 use nix::errno::Errno;
-use onemac_rules::{CHECKS_GROUP, HERE};
+use onemac_rules::{CHECKS_GROUP, LOCAL_PRIORITY};
 use rtnetlink::packet_core::NLM_F_CREATE;
 
-use super::link::{Links, ServiceDevice};
+use super::link::{Links, ServiceInterface};
 use super::rtnl::{self, attribute, family, netlink_failure};
 use crate::config::instance::names;
 use crate::util::error::Result;
 
-const _: () = assert!(HERE == onemac_checks::HERE && CHECKS_GROUP == onemac_checks::GROUP);
+const _: () = assert!(
+    LOCAL_PRIORITY == onemac_checks::LOCAL_SOCKET_PRIORITY && CHECKS_GROUP == onemac_checks::LOCAL_CHECK_GID
+);
 
 /// Protocol number that identifies the agent's routes. List them with `ip route show table all proto 147`.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(147);
@@ -45,11 +47,11 @@ pub(super) struct Route {
 }
 
 /// Returns the routes for these VIPs. `own` lists the host's addresses on the service interface.
-pub(super) fn wanted(
+pub(super) fn desired_routes(
     vips: &[IpAddr],
     prefixes: &BTreeMap<IpAddr, u8>,
     own: &[IpAddr],
-    service: &ServiceDevice,
+    service: &ServiceInterface,
     macvlan: u32,
 ) -> BTreeSet<Route> {
     let mut routes = BTreeSet::new();
@@ -127,7 +129,7 @@ impl Links {
 
     /// Removes the local routes that would outlive the macvlan interface. Call this before another release takes over,
     /// because 0.2.0 would never remove them and the host would keep the VIPs after that agent stopped.
-    pub async fn forget_ways_out(&self, keep: &[IpAddr]) -> Result<()> {
+    pub async fn remove_persistent_routes(&self, keep: &[IpAddr]) -> Result<()> {
         let goes = |route: &&Route| route.source.is_some() && !keep.contains(&route.to.addr());
         for route in self.routes_of_instance().await?.iter().filter(goes) {
             self.delete_route(route).await?;
@@ -145,7 +147,7 @@ impl Links {
         all.header.address_family = family(is_ipv4);
         // A kernel without IPv6 returns the routes of all other families instead.
         let keep = |route: &RouteMessage| route.header.address_family == family(is_ipv4) && keep(route);
-        let _alone = self.alone().await;
+        let _alone = self.lock_for_dump().await;
         let routes =
             self.handle().route().get(all).execute().try_filter(|route| std::future::ready(keep(route)));
         routes
@@ -155,7 +157,8 @@ impl Links {
     }
 
     async fn routes_of_instance(&self) -> Result<BTreeSet<Route>> {
-        let others = self.all().await?.into_iter().filter(|link| names().is_others(&link.name));
+        let others =
+            self.all().await?.into_iter().filter(|link| names().belongs_to_other_instance(&link.name));
         let others: Vec<u32> =
             others.flat_map(|link| [Some(link.index), link.macvlan_on]).flatten().collect();
         let mut found = BTreeSet::new();

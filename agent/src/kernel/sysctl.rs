@@ -18,9 +18,9 @@ use crate::util::error::Result;
 
 /// The original values of changed sysctls that outlive the agent. They are stored in the run directory so that `onemac
 /// clean` can restore them after an agent is killed.
-pub struct Changed {
+pub struct SavedSysctls {
     file: PathBuf,
-    former: Vec<Former>,
+    former: Vec<SavedValue>,
 }
 
 /// Contents of the state file.
@@ -28,11 +28,11 @@ pub struct Changed {
 struct Record {
     #[serde(flatten)]
     origin: Origin,
-    former: Vec<Former>,
+    former: Vec<SavedValue>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Former {
+struct SavedValue {
     path: String,
     was: u32,
     now: u32,
@@ -41,20 +41,20 @@ struct Former {
     forwarded: bool,
 }
 
-impl Changed {
+impl SavedSysctls {
     /// Loads the sysctls that a previous run in this directory changed and did not restore. An unreadable file is
     /// renamed, since its contents cannot be recovered anyway.
     pub fn load(run_dir: &Path, warnings: &Warnings) -> Result<Self> {
-        Self::of_file(run_dir.join("sysctls.json"), warnings)
+        Self::from_file(run_dir.join("sysctls.json"), warnings)
     }
 
-    fn of_file(file: PathBuf, warnings: &Warnings) -> Result<Self> {
+    fn from_file(file: PathBuf, warnings: &Warnings) -> Result<Self> {
         let former = match fs::read(&file).map(|text| serde_json::from_slice::<Record>(&text)) {
-            Ok(Ok(record)) if record.origin.holds(&file)? => record.former,
-            Ok(Err(error)) => put_aside(&file, &error, warnings).map(|()| Vec::new())?,
+            Ok(Ok(record)) if record.origin.is_valid(&file)? => record.former,
+            Ok(Err(error)) => rename_corrupt_file(&file, &error, warnings).map(|()| Vec::new())?,
             _ => Vec::new(),
         };
-        Ok(Changed { file, former })
+        Ok(SavedSysctls { file, former })
     }
 
     /// Returns the paths of the settings to restore.
@@ -69,18 +69,18 @@ impl Changed {
             let Some(own) = unmet(setting)? else { continue };
             self.remember(&setting.path, own, setting.value)?;
             write_checked(setting)?;
-            changed.push(was(setting, own));
+            changed.push(describe_change(setting, own));
         }
         Ok(changed)
     }
 
     /// Restores the sysctls with this name that are no longer needed, meaning those not in `wanted`.
     pub fn release(&mut self, name: &str, wanted: &[Sysctl]) -> Result<()> {
-        let goes = |former: &mut Former| {
+        let goes = |former: &mut SavedValue| {
             former.path.rsplit('/').next() == Some(name)
                 && !wanted.iter().any(|setting| setting.path == former.path)
         };
-        let released: Vec<Former> = self.former.extract_if(.., goes).collect();
+        let released: Vec<SavedValue> = self.former.extract_if(.., goes).collect();
         for former in
             released.iter().filter(|former| read(&former.path).is_ok_and(|value| value == former.now))
         {
@@ -92,7 +92,7 @@ impl Changed {
     /// Updates the saved sysctl paths after an interface is renamed.
     pub fn rename(&mut self, from: &str, to: &str) -> Result<()> {
         let (from, to) = (format!("/conf/{from}/"), format!("/conf/{to}/"));
-        let moved: Vec<&mut Former> = self.former.iter_mut().filter(|f| f.path.contains(&from)).collect();
+        let moved: Vec<&mut SavedValue> = self.former.iter_mut().filter(|f| f.path.contains(&from)).collect();
         if moved.is_empty() || from == to {
             return Ok(());
         }
@@ -102,7 +102,7 @@ impl Changed {
 
     /// Clears any `all` sysctl that would override these settings. Its value is first copied to every other interface
     /// and to the default for new ones, so that their behaviour does not change.
-    pub fn make_way(&mut self, settings: &[Sysctl]) -> Result<Vec<String>> {
+    pub fn clear_global_overrides(&mut self, settings: &[Sysctl]) -> Result<Vec<String>> {
         let mut changed = Vec::new();
         for setting in settings {
             let Some(all) = &setting.combined_with else { continue };
@@ -116,7 +116,7 @@ impl Changed {
                  other interfaces instead",
                 dotted(all)
             );
-            for path in each_device(all)? {
+            for path in per_interface_paths(all)? {
                 // An interface and its sysctls can disappear at any time.
                 let Ok(own) = read(&path) else { continue };
                 if path != setting.path && own < value {
@@ -142,7 +142,7 @@ impl Changed {
             Some(former) => former.now = now,
             None => {
                 let forwarded = forwards_on_all(path);
-                self.former.push(Former { path: path.into(), was, now, forwarded });
+                self.former.push(SavedValue { path: path.into(), was, now, forwarded });
             }
         }
         self.save().inspect_err(|_| self.former = before)
@@ -152,16 +152,16 @@ impl Changed {
     /// sysctls that were already set, so the last instance to stop restores them.
     pub fn restore(&mut self) -> Result<()> {
         // Two instances may stop at the same time. Restore the values even if the lock cannot be acquired.
-        let _common = Lock::take_common();
-        let mut left = Self::of_file(common_file("sysctls")?, &Warnings::default())?;
-        if instance::has_others() {
+        let _common = Lock::acquire_common();
+        let mut left = Self::from_file(common_file("sysctls")?, &Warnings::default())?;
+        if instance::other_instances_exist() {
             left.take_from(self);
             left.save()?;
-        } else if instance::devices().is_empty() {
+        } else if instance::agent_interfaces().is_empty() {
             self.take_from(&mut left);
-            return self.write_former().and(left.write_former());
+            return self.write_original_values().and(left.write_original_values());
         }
-        self.write_former()
+        self.write_original_values()
     }
 
     /// Moves the saved values from `other` into this list, merging consecutive changes to the same sysctl.
@@ -177,7 +177,7 @@ impl Changed {
     }
 
     /// Writes the original values back and removes the state file.
-    fn write_former(&mut self) -> Result<()> {
+    fn write_original_values(&mut self) -> Result<()> {
         let mut failure = Ok(());
         for former in std::mem::take(&mut self.former).into_iter().rev() {
             match read(&former.path) {
@@ -210,13 +210,13 @@ impl Changed {
     }
 
     fn save(&self) -> Result<()> {
-        let record = Record { origin: Origin::here(), former: self.former.clone() };
+        let record = Record { origin: Origin::current(), former: self.former.clone() };
         files::write(&self.file, &record).map_err(cannot!("write {}", self.file.display()))
     }
 }
 
 /// Renames a corrupt file so that the operator can inspect it.
-fn put_aside(file: &Path, error: &serde_json::Error, warnings: &Warnings) -> Result<()> {
+fn rename_corrupt_file(file: &Path, error: &serde_json::Error, warnings: &Warnings) -> Result<()> {
     let aside = file.with_extension("json.broken");
     fs::rename(file, &aside).map_err(cannot!("rename the damaged file {}", file.display()))?;
     warnings.raise(
@@ -237,7 +237,7 @@ fn put_aside(file: &Path, error: &serde_json::Error, warnings: &Warnings) -> Res
 
 /// Fails if IP forwarding is disabled on this interface for the address family of any VIP. The agent leaves enabling it
 /// to the operator, because it does not know where the host is allowed to forward traffic.
-pub fn ensure_forwards(device: &str, vips: &[IpAddr]) -> Result<()> {
+pub fn require_forwarding(device: &str, vips: &[IpAddr]) -> Result<()> {
     for (is_v4, version, all) in
         [(true, "ipv4", "ipv4.ip_forward"), (false, "ipv6", "ipv6.conf.all.forwarding")]
     {
@@ -264,7 +264,7 @@ fn forwards_on_all(path: &str) -> bool {
 }
 
 /// Returns the path of this sysctl for every interface, starting with the default for new interfaces.
-fn each_device(all: &str) -> Result<Vec<String>> {
+fn per_interface_paths(all: &str) -> Result<Vec<String>> {
     let Some((conf, name)) = all.split_once("/all/") else { return Ok(Vec::new()) };
     let listed = fs::read_dir(Path::new("/proc/sys").join(conf)).map_err(cannot!("list /proc/sys/{conf}"))?;
     let devices = listed.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
@@ -274,19 +274,19 @@ fn each_device(all: &str) -> Result<Vec<String>> {
 
 /// Sets sysctls that are removed with their interface and therefore need no restoring. Returns a description of each
 /// change.
-pub fn apply_unremembered(settings: &[Sysctl]) -> Result<Vec<String>> {
+pub fn apply_without_saving(settings: &[Sysctl]) -> Result<Vec<String>> {
     let mut changed = Vec::new();
     for setting in settings {
         if let Some(own) = unmet(setting)? {
             write_checked(setting)?;
-            changed.push(was(setting, own));
+            changed.push(describe_change(setting, own));
         }
     }
     Ok(changed)
 }
 
 /// Describes the previous value of a sysctl.
-fn was(setting: &Sysctl, own: u32) -> String {
+fn describe_change(setting: &Sysctl, own: u32) -> String {
     format!("{} was {own}", setting.path.replace('/', "."))
 }
 
@@ -321,11 +321,11 @@ fn write_checked(setting: &Sysctl) -> Result<()> {
 /// Reads the current value of a sysctl.
 pub fn read(path: &str) -> Result<u32> {
     let full = Path::new("/proc/sys").join(path);
-    fs::File::open(&full).and_then(|file| number(&file)).map_err(cannot!("read {}", full.display()))
+    fs::File::open(&full).and_then(|file| read_value(&file)).map_err(cannot!("read {}", full.display()))
 }
 
 /// Reads the current value from an open sysctl file.
-pub(super) fn number(file: &fs::File) -> io::Result<u32> {
+pub(super) fn read_value(file: &fs::File) -> io::Result<u32> {
     // The file size does not indicate the length, but the kernel returns the whole number in one read.
     let mut bytes = [0; 32];
     let length = file.read_at(&mut bytes, 0)?;

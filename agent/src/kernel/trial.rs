@@ -6,7 +6,7 @@ use std::thread;
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
 use onemac_config::Xdp;
-use onemac_rules::Wanted;
+use onemac_rules::DesiredState;
 use rtnetlink::{LinkUnspec, LinkVeth};
 
 use super::{Kernel, sysctl};
@@ -20,38 +20,38 @@ pub enum Trial {
     /// The kernel rejected something that the agent needs.
     Failed(Failure),
     /// The test could not run, for the given reason.
-    NotTried(String),
+    Skipped(String),
 }
 
 /// Creates everything that `wanted` requires, as the agent does at startup, and then removes it. The machine's own
 /// network is not affected, although the kernel may load the same modules as it would for an agent.
-pub fn run(wanted: Wanted, hosts: Vec<IpAddr>) -> Trial {
+pub fn run(wanted: DesiredState, hosts: Vec<IpAddr>) -> Trial {
     // Use a dedicated thread, because it never leaves the new namespace.
     let tried = thread::spawn(move || match unshare(CloneFlags::CLONE_NEWNET) {
         Ok(()) => within(wanted, &hosts),
-        Err(Errno::EPERM) => Trial::NotTried("this needs root".into()),
-        Err(error) => Trial::NotTried(format!("cannot create a network namespace: {error}")),
+        Err(Errno::EPERM) => Trial::Skipped("this needs root".into()),
+        Err(error) => Trial::Skipped(format!("cannot create a network namespace: {error}")),
     });
-    tried.join().unwrap_or_else(|_| Trial::NotTried("the test itself failed".into()))
+    tried.join().unwrap_or_else(|_| Trial::Skipped("the test itself failed".into()))
 }
 
-fn within(wanted: Wanted, hosts: &[IpAddr]) -> Trial {
+fn within(wanted: DesiredState, hosts: &[IpAddr]) -> Trial {
     let runtime = match crate::util::runtime::runtime() {
         Ok(runtime) => runtime,
-        Err(error) => return Trial::NotTried(error.to_string()),
+        Err(error) => return Trial::Skipped(error.to_string()),
     };
     let run_dir = std::env::temp_dir().join(format!("onemac-trial-{}", std::process::id()));
     if let Err(error) = std::fs::create_dir(&run_dir) {
-        return Trial::NotTried(format!("cannot create {}: {error}", run_dir.display()));
+        return Trial::Skipped(format!("cannot create {}: {error}", run_dir.display()));
     }
     if let Some(error) = wanted.router.then(sysctl::forward_all).and_then(Result::err) {
-        return Trial::NotTried(error.to_string());
+        return Trial::Skipped(error.to_string());
     }
     let tried = runtime.block_on(async {
-        let below = wanted.gateway.as_ref().map(|gateway| gateway.device.as_str());
-        for (n, device) in [wanted.device.as_str()].into_iter().chain(below).enumerate() {
-            if let Err(error) = make_device(device, &format!("far-end{n}")).await {
-                return Trial::NotTried(format!("cannot create a veth interface for the test: {error}"));
+        let below = wanted.gateway.as_ref().map(|gateway| gateway.interface.as_str());
+        for (n, device) in [wanted.interface.as_str()].into_iter().chain(below).enumerate() {
+            if let Err(error) = create_veth(device, &format!("far-end{n}")).await {
+                return Trial::Skipped(format!("cannot create a veth interface for the test: {error}"));
             }
         }
         match Kernel::bring_up(wanted, Xdp::Off, &run_dir, false, hosts, Warnings::default()).await {
@@ -67,7 +67,7 @@ fn within(wanted: Wanted, hosts: &[IpAddr]) -> Trial {
 }
 
 /// Creates an unconnected veth pair that stands in for the service interface.
-async fn make_device(name: &str, far: &str) -> std::result::Result<(), String> {
+async fn create_veth(name: &str, far: &str) -> std::result::Result<(), String> {
     let handle = super::rtnl::connect().map_err(|e| e.to_string())?;
     let made = handle.link().add(LinkVeth::new(name, far).build()).execute().await;
     made.map_err(|e| e.to_string())?;

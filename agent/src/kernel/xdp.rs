@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use onemac_config::Keyword;
 pub use onemac_config::Xdp as Mode;
-use onemac_rules::Wanted;
-use onemac_xdp::{Program, Reject, is_ours};
+use onemac_rules::DesiredState;
+use onemac_xdp::{Program, is_ours};
 use parking_lot::Mutex;
 
-use super::link::{Device, Links};
+use super::link::{Interface, Links};
 use crate::observe::warnings::Warnings;
 
 /// Key of the warnings about XDP.
@@ -27,11 +27,11 @@ const GENERIC: u32 = 1 << 1;
 const NATIVE: u32 = 1 << 2;
 
 /// The XDP program, its configured mode and its state on the service interface.
-pub struct Front {
+pub struct XdpProgram {
     mode: Mode,
     program: Option<Program>,
     /// The mode in which the program is currently attached, as shown by `onemac status`.
-    standing: Mutex<&'static str>,
+    attached_mode: Mutex<&'static str>,
     /// Index of the interface that rejected the program. Attaching is not retried, because some drivers reset the NIC
     /// on each attempt.
     refused_by: AtomicU32,
@@ -40,21 +40,26 @@ pub struct Front {
 
 /// XDP state shown by `onemac status`.
 #[derive(Clone, Copy, Debug)]
-pub struct Told {
+pub struct XdpStatus {
     /// Attach mode, which is `off`, `native` or `generic`.
     pub mode: &'static str,
     /// Number of packets dropped by the program, or `None` if there is no program.
     pub dropped: Option<u64>,
 }
 
-impl Front {
+impl XdpProgram {
     /// Loads the program if the configuration enables it. The second return value is for the thread that updates the
     /// rules.
-    pub fn load(mode: Mode, warnings: Warnings) -> (Self, Sieve) {
+    pub fn load(mode: Mode, warnings: Warnings) -> (Self, XdpFilter) {
         let advice = "nftables drops the other hosts' packets instead, which uses more CPU";
-        let load = || Reject::load().map_err(|error| warnings.raise(XDP, error.to_string(), advice)).ok();
+        let load = || {
+            onemac_xdp::XdpFilter::load().map_err(|error| warnings.raise(XDP, error.to_string(), advice)).ok()
+        };
         let (reject, program) = (mode != Mode::Off).then(load).flatten().unzip();
-        (Front { mode, program, standing: OFF.into(), refused_by: 0.into(), warnings }, Sieve(reject))
+        (
+            XdpProgram { mode, program, attached_mode: OFF.into(), refused_by: 0.into(), warnings },
+            XdpFilter(reject),
+        )
     }
 
     /// Whether there is a program to attach.
@@ -63,18 +68,18 @@ impl Front {
     }
 
     /// Returns the XDP state for `onemac status`.
-    pub fn tell(&self) -> Told {
+    pub fn status(&self) -> XdpStatus {
         let dropped = self.program.as_ref().and_then(|program| program.dropped().ok());
-        Told { mode: *self.standing.lock(), dropped }
+        XdpStatus { mode: *self.attached_mode.lock(), dropped }
     }
 
     /// Attaches the program to the service interface, or detaches one left by a previous agent.
-    pub async fn ensure(&self, links: &Links, device: &Device) {
-        let stands = self.stand_on(links, device).await;
-        *self.standing.lock() = stands;
+    pub async fn ensure(&self, links: &Links, device: &Interface) {
+        let stands = self.attach(links, device).await;
+        *self.attached_mode.lock() = stands;
     }
 
-    async fn stand_on(&self, links: &Links, device: &Device) -> &'static str {
+    async fn attach(&self, links: &Links, device: &Interface) -> &'static str {
         let ours =
             device.xdp.is_some_and(|there| self.program.as_ref().is_some_and(|p| p.id == there.program));
         let name = |native: bool| if native { Mode::Native } else { Mode::Generic }.as_str();
@@ -128,7 +133,7 @@ impl Front {
 }
 
 /// Detaches our program from an interface. Programs attached by other software are left alone.
-pub async fn detach(links: &Links, device: &Device) {
+pub async fn detach(links: &Links, device: &Interface) {
     let Some(there) = device.xdp.filter(|there| is_ours(there.program)) else { return };
     let mode = if there.native { NATIVE } else { GENERIC };
     if let Err(errno) = links.set_xdp(device.index, -1, mode).await {
@@ -138,22 +143,22 @@ pub async fn detach(links: &Links, device: &Device) {
 
 /// Keeps the XDP program in sync with the nftables rules.
 #[derive(Default)]
-pub struct Sieve(Option<Reject>);
+pub struct XdpFilter(Option<onemac_xdp::XdpFilter>);
 
-impl Sieve {
+impl XdpFilter {
     /// Returns whether a program is loaded.
-    pub fn is_there(&self) -> bool {
+    pub fn is_loaded(&self) -> bool {
         self.0.is_some()
     }
 
     /// Prepares the program before the rules are changed to `wanted`.
-    pub fn prepare(&mut self, wanted: &Wanted) {
+    pub fn prepare(&mut self, wanted: &DesiredState) {
         self.attempt(|reject| reject.prepare(wanted));
     }
 
     /// Updates the program after the rules for `wanted` have been installed.
-    pub fn follow(&mut self, wanted: &Wanted) {
-        self.attempt(|reject| reject.follow(wanted));
+    pub fn sync(&mut self, wanted: &DesiredState) {
+        self.attempt(|reject| reject.commit(wanted));
     }
 
     /// Keeps the program active for two more lease periods, so that it does not expire between renewals.
@@ -168,7 +173,7 @@ impl Sieve {
 
     /// Runs an update. After a failure the program receives no more updates, so it starts passing everything two lease
     /// periods later.
-    fn attempt(&mut self, act: impl FnOnce(&mut Reject) -> Result<(), onemac_xdp::Error>) {
+    fn attempt(&mut self, act: impl FnOnce(&mut onemac_xdp::XdpFilter) -> Result<(), onemac_xdp::Error>) {
         if let Some(reject) = &mut self.0
             && let Err(error) = act(reject)
         {

@@ -10,17 +10,17 @@ use chitchat::{
     ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable, FailureDetectorConfig,
     Serializable, spawn_chitchat,
 };
-use onemac_testkit::damage::{self, Samples};
+use onemac_testkit::fuzz::{self, Samples};
 use tokio::sync::{Mutex, mpsc};
 
 use super::address;
 
-type Said = Arc<Shared<Vec<Vec<u8>>>>;
+type MessageLog = Arc<Shared<Vec<Vec<u8>>>>;
 
 /// A transport that records all sent messages.
 struct Recorded {
     network: ChannelTransport,
-    said: Said,
+    said: MessageLog,
 }
 
 #[async_trait]
@@ -32,7 +32,7 @@ impl Transport for Recorded {
 
 struct RecordedSocket {
     socket: Box<dyn Socket>,
-    said: Said,
+    said: MessageLog,
 }
 
 #[async_trait]
@@ -48,20 +48,20 @@ impl Socket for RecordedSocket {
 }
 
 /// A transport that delivers the given messages and discards all replies.
-struct Fed(Mutex<Option<mpsc::Receiver<ChitchatMessage>>>);
+struct ReplayTransport(Mutex<Option<mpsc::Receiver<ChitchatMessage>>>);
 
 #[async_trait]
-impl Transport for Fed {
+impl Transport for ReplayTransport {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let messages = self.0.lock().await.take();
-        Ok(Box::new(FedSocket(messages.ok_or_else(|| anyhow::anyhow!("open already"))?)))
+        Ok(Box::new(ReplaySocket(messages.ok_or_else(|| anyhow::anyhow!("open already"))?)))
     }
 }
 
-struct FedSocket(mpsc::Receiver<ChitchatMessage>);
+struct ReplaySocket(mpsc::Receiver<ChitchatMessage>);
 
 #[async_trait]
-impl Socket for FedSocket {
+impl Socket for ReplaySocket {
     async fn send(&mut self, _: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         drop(message.serialize_to_vec());
         Ok(())
@@ -93,7 +93,7 @@ async fn start(number: u8, seeds: Vec<String>, interval: Duration, by: &dyn Tran
 
 /// Runs three nodes until each has all report bodies, and returns the messages they exchanged.
 async fn conversation() -> Vec<Vec<u8>> {
-    let recorded = Recorded { network: ChannelTransport::default(), said: Said::default() };
+    let recorded = Recorded { network: ChannelTransport::default(), said: MessageLog::default() };
     let mut all = Vec::new();
     for number in 1..=3 {
         all.push(start(number, vec![address(1).to_string()], Duration::from_millis(5), &recorded).await);
@@ -119,14 +119,14 @@ fn damaged_chitchat_messages_do_not_panic() {
     /// Number of messages to feed to one node before replacing it, since it remembers every host it hears about.
     const MESSAGES: u64 = 500;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let samples = Samples::of(runtime.block_on(conversation()));
-    damage::rounds("anti-entropy", |dice| {
+    let samples = Samples::new(runtime.block_on(conversation()));
+    fuzz::run_rounds("anti-entropy", |rng| {
         runtime.block_on(async {
             let (feed, messages) = mpsc::channel(16);
-            let transport = Fed(Mutex::new(Some(messages)));
+            let transport = ReplayTransport(Mutex::new(Some(messages)));
             let one = start(2, Vec::new(), Duration::from_secs(3600), &transport).await;
             for _ in 0..MESSAGES {
-                if let Ok(message) = ChitchatMessage::deserialize(&mut samples.damaged(dice).as_slice()) {
+                if let Ok(message) = ChitchatMessage::deserialize(&mut samples.mutated(rng).as_slice()) {
                     assert!(feed.send(message).await.is_ok(), "chitchat has ended");
                 }
             }

@@ -3,17 +3,17 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use onemac_config::Definition;
-use onemac_core::node::{Action, Input, Node, Start};
+use onemac_config::ClusterConfig;
+use onemac_core::node::{Action, Input, Node, StartParams};
 use onemac_core::time::Time;
 use onemac_decisions::agent::{Agent, Output};
-use onemac_decisions::definitions::{Definitions, Kept, Named};
+use onemac_decisions::configs::{Configs, HashedConfig, SavedState};
 use onemac_decisions::exchange::Via;
 use onemac_decisions::frames::Frames;
 
 use crate::config::secret::Secrets;
 
-pub const DEFINITION: &str = "
+pub const CONFIG: &str = "
 cluster: c
 secret_file: s
 vips: [192.0.2.53, '2001:db8::53']
@@ -28,18 +28,18 @@ services:
 ";
 
 /// Returns the parsed configuration.
-pub fn definition() -> &'static Definition {
-    static READ: OnceLock<Definition> = OnceLock::new();
-    READ.get_or_init(|| onemac_config::parse("", DEFINITION).unwrap())
+pub fn config() -> &'static ClusterConfig {
+    static READ: OnceLock<ClusterConfig> = OnceLock::new();
+    READ.get_or_init(|| onemac_config::parse("", CONFIG).unwrap())
 }
 
 pub fn secrets() -> Secrets {
     Secrets::parse(&"07".repeat(32)).unwrap()
 }
 
-pub fn definitions(host: &str) -> Definitions {
-    let (key, me) = (*secrets().hash_key(), definition().host(host).unwrap().clone());
-    Definitions::new(Named::new(definition().clone(), &key), key, me, String::new(), Kept::default())
+pub fn configs(host: &str) -> Configs {
+    let (key, me) = (*secrets().hash_key(), config().host(host).unwrap().clone());
+    Configs::new(HashedConfig::new(config().clone(), &key), key, me, String::new(), SavedState::default())
 }
 
 /// An agent with a fake kernel that accepts every change.
@@ -51,18 +51,18 @@ pub struct Host {
 impl Host {
     pub fn new(name: &str, run: u8) -> Self {
         let now = Time::from_millis(1000);
-        let start = Start { incarnation: 1000 + u64::from(run), ..definitions(name).start() };
-        Self::with(Node::start(start, now), name, run, now)
+        let start = StartParams { incarnation: 1000 + u64::from(run), ..configs(name).start_params() };
+        Self::from_node(Node::start(start, now), name, run, now)
     }
 
-    pub fn with(node: Node, name: &str, run: u8, now: Time) -> Self {
-        let mut agent = Agent::new(now, node, definitions(name), Frames::new("c", &[], [0; 6]), [run; 8]);
-        agent.exchange.set_own_network(false);
+    pub fn from_node(node: Node, name: &str, run: u8, now: Time) -> Self {
+        let mut agent = Agent::new(now, node, configs(name), Frames::new("c", &[], [0; 6]), [run; 8]);
+        agent.exchange.set_dedicated_network(false);
         Host { agent, now }
     }
 
     /// Passes an input to the core and returns the messages that the agent broadcasts.
-    fn tell(&mut self, input: Input) -> Vec<Vec<u8>> {
+    fn handle(&mut self, input: Input) -> Vec<Vec<u8>> {
         self.agent.handle(self.now, input);
         self.messages()
     }
@@ -75,8 +75,8 @@ impl Host {
                     sent.extend(outgoing.messages);
                     Input::Sent { at: self.now }
                 }
-                Output::Act(Action::Apply(change)) => Input::Committed { change: change.id, ok: true },
-                Output::Act(Action::Renew { lease_until }) => Input::Renewed { until: lease_until },
+                Output::Action(Action::Apply(change)) => Input::Committed { change: change.id, ok: true },
+                Output::Action(Action::Renew { lease_until }) => Input::Renewed { until: lease_until },
                 _ => continue,
             };
             self.agent.handle(self.now, input);
@@ -91,8 +91,8 @@ impl Host {
 
     pub fn wait(&mut self, time: Duration) -> Vec<Vec<u8>> {
         self.now = self.now + time;
-        let mut sent = self.tell(Input::Frame);
-        sent.extend(self.tell(Input::Tick));
+        let mut sent = self.handle(Input::Frame);
+        sent.extend(self.handle(Input::Tick));
         sent
     }
 }
@@ -104,7 +104,7 @@ pub fn conversation() -> Vec<Vec<u8>> {
     for round in 0..80 {
         let mut from_a = a.wait(Duration::from_millis(50));
         if round == 60 {
-            from_a.extend(a.tell(Input::Drain { service: Some("dns".into()) }));
+            from_a.extend(a.handle(Input::Drain { service: Some("dns".into()) }));
         }
         let mut from_b = b.wait(Duration::from_millis(50));
         for message in &from_a {

@@ -9,10 +9,10 @@ mod conversation;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use onemac_core::node::{Node, Start};
+use onemac_core::node::{Node, StartParams};
 use onemac_core::time::Time;
 use onemac_decisions::exchange::Via;
-use onemac_testkit::damage::{self, Samples};
+use onemac_testkit::fuzz::{self, Samples};
 
 use self::conversation::{Host, conversation, secrets};
 use crate::config::secret::Secrets;
@@ -30,15 +30,15 @@ fn address(n: u8) -> SocketAddr {
 fn damaged_reports_do_not_panic() {
     /// Number of messages to feed to one agent before replacing it.
     const MESSAGES: u64 = 200;
-    let samples = Samples::of(conversation());
-    damage::rounds("messages of other hosts", |dice| {
+    let samples = Samples::new(conversation());
+    fuzz::run_rounds("messages of other hosts", |rng| {
         let mut c = Host::new("c", 3);
         for n in 0..MESSAGES {
             if n % 8 == 0 {
-                c.wait(Duration::from_millis(dice.below(200) as u64));
+                c.wait(Duration::from_millis(rng.below(200) as u64));
             }
-            let via = [Via::Frame, Via::Datagram("a"), Via::AntiEntropy][dice.below(3)];
-            c.receive(via, &samples.damaged(dice));
+            let via = [Via::Frame, Via::Datagram("a"), Via::AntiEntropy][rng.below(3)];
+            c.receive(via, &samples.mutated(rng));
         }
         let _ = c.agent.status(c.now);
         MESSAGES
@@ -51,9 +51,9 @@ fn damaged_datagrams_do_not_panic() {
     let [mut a, mut b] = [1, 2].map(|n| Authenticator::new(secrets().keys(), address(n), u64::from(n)));
     let hello = a.sign(address(2), Kind::Hello, b"");
     let answer = b.sign_greeting(address(1), &hello);
-    let samples = Samples::of([hello, answer, a.sign(address(2), Kind::Report, b"report")]);
+    let samples = Samples::new([hello, answer, a.sign(address(2), Kind::Report, b"report")]);
     let mut b = Authenticator::new(secrets().keys(), address(2), 2);
-    damage::hand("datagrams", &samples, |datagram| {
+    fuzz::fuzz_bytes("datagrams", &samples, |datagram| {
         let _ = b.verify(address(1), datagram);
         let _ = b.sign_greeting(address(1), datagram);
     });
@@ -66,9 +66,13 @@ fn damaged_peer_messages_do_not_panic() {
     let connections = PeerMessage::Connections(Default::default());
     let changes = PeerMessage::RealServers(Default::default());
     let all = [PeerMessage::Command { id: 7, command }, reply, connections, changes];
-    damage::hand("messages between agents", &Samples::of(all.iter().map(PeerMessage::encode)), |bytes| {
-        let _ = PeerMessage::decode(bytes);
-    });
+    fuzz::fuzz_bytes(
+        "messages between agents",
+        &Samples::new(all.iter().map(PeerMessage::encode)),
+        |bytes| {
+            let _ = PeerMessage::decode(bytes);
+        },
+    );
 }
 
 #[test]
@@ -76,18 +80,18 @@ fn damaged_probes_do_not_panic() {
     let keys = secrets().keys();
     let probe =
         Probe { host: "a".into(), incarnation: 7, sent_ms: 1 << 40, v6: true, number: Some(9) }.sign(&keys);
-    damage::hand("delivery probes", &Samples::of([probe]), |bytes| {
+    fuzz::fuzz_bytes("delivery probes", &Samples::new([probe]), |bytes| {
         let _ = Probe::verify(bytes, &keys);
     });
 }
 
 #[test]
 fn damaged_control_requests_do_not_panic() {
-    let samples = Samples::of([
+    let samples = Samples::new([
         r#"{"host":"a","order":{"Drain":{"service":"dns"}}}"#,
         r#"{"service":null,"server":"10.0.0.1:80","command":{"Weight":7}}"#,
     ]);
-    damage::hand("requests by the control socket", &samples, |text| {
+    fuzz::fuzz_bytes("requests by the control socket", &samples, |text| {
         let _ = serde_json::from_slice::<CommandRequest>(text);
         let _ = serde_json::from_slice::<BackendRequest>(text);
     });
@@ -95,31 +99,31 @@ fn damaged_control_requests_do_not_panic() {
 
 #[test]
 fn damaged_configs_do_not_panic() {
-    let samples = Samples::of([
-        conversation::DEFINITION,
+    let samples = Samples::new([
+        conversation::CONFIG,
         include_str!("../../../examples/services.yaml"),
         include_str!("../../../examples/director.yaml"),
         include_str!("../../../examples/all-active-nat.yaml"),
     ]);
-    damage::hand_text("definitions", &samples, |text| match onemac_config::parse("f", text) {
-        Ok(definition) => drop(definition.not_yet()),
+    fuzz::fuzz_text("definitions", &samples, |text| match onemac_config::parse("f", text) {
+        Ok(config) => drop(config.ineffective_keys()),
         Err(problems) => drop(problems.to_string()),
     });
 }
 
 #[test]
 fn damaged_import_files_do_not_panic() {
-    let ipvsadm = Samples::of([
+    let ipvsadm = Samples::new([
         include_str!("../../import/tests/files/script.ipvsadm"),
         include_str!("../../import/tests/files/web.ipvsadm"),
     ]);
-    let keepalived = Samples::of([
+    let keepalived = Samples::new([
         include_str!("../../import/tests/files/dns.keepalived"),
         include_str!("../../import/tests/files/vrrp.keepalived"),
         include_str!("../../import/tests/files/web.keepalived"),
     ]);
-    damage::hand_text("files of ipvsadm", &ipvsadm, |text| drop(onemac_import::ipvsadm(text)));
-    damage::hand_text("files of keepalived", &keepalived, |text| drop(onemac_import::keepalived(text)));
+    fuzz::fuzz_text("files of ipvsadm", &ipvsadm, |text| drop(onemac_import::ipvsadm(text)));
+    fuzz::fuzz_text("files of keepalived", &keepalived, |text| drop(onemac_import::keepalived(text)));
 }
 
 /// Corrupts the state that an agent saves for its next run, then runs an agent from it for a while.
@@ -128,17 +132,17 @@ fn damaged_checkpoints_do_not_panic() {
     let mut a = Host::new("a", 1);
     (0..60).for_each(|_| drop(a.wait(Duration::from_millis(50))));
     let kept = [a.agent.checkpoint(), a.agent.saved_checkpoint()];
-    let samples = Samples::of(kept.iter().flatten().map(|kept| serde_json::to_vec(kept).unwrap()));
-    damage::hand("checkpoints", &samples, |text| {
+    let samples = Samples::new(kept.iter().flatten().map(|kept| serde_json::to_vec(kept).unwrap()));
+    fuzz::fuzz_bytes("checkpoints", &samples, |text| {
         let Ok(checkpoint) = serde_json::from_slice(text) else { return };
-        let start = Start {
+        let start = StartParams {
             incarnation: 5000,
             lease_until: Some(Time::from_millis(4500)),
             checkpoint: Some(checkpoint),
-            ..conversation::definitions("a").start()
+            ..conversation::configs("a").start_params()
         };
         let now = Time::from_millis(4000);
-        let mut a = Host::with(Node::start(start, now), "a", 1, now);
+        let mut a = Host::from_node(Node::start(start, now), "a", 1, now);
         (0..30).for_each(|_| drop(a.wait(Duration::from_millis(50))));
     });
 }
@@ -146,6 +150,6 @@ fn damaged_checkpoints_do_not_panic() {
 #[test]
 fn damaged_secret_files_do_not_panic() {
     let [first, second, seed] = ["07", "08", "09"].map(|byte| byte.repeat(32));
-    let samples = Samples::of([format!("# two\n{first}\n{second}\nseed {seed}\n")]);
-    damage::hand_text("secret files", &samples, |text| drop(Secrets::parse(text)));
+    let samples = Samples::new([format!("# two\n{first}\n{second}\nseed {seed}\n")]);
+    fuzz::fuzz_text("secret files", &samples, |text| drop(Secrets::parse(text)));
 }

@@ -1,6 +1,6 @@
 //! Operator-facing events, each reported as a single line and deduplicated.
 //!
-//! All events go through [`Events::tell`], which writes the log line and stores the event for `onemac events`, the
+//! All events go through [`Events::emit`], which writes the log line and stores the event for `onemac events`, the
 //! `on_event` command and the status page. Details that only belong in the full log go directly to `tracing`.
 
 use std::collections::VecDeque;
@@ -22,11 +22,11 @@ use crate::util::clock;
 pub const JOURNAL: &str = "journal";
 
 /// Number of events to retain. This covers several weeks in a quiet cluster.
-const KEPT: usize = 500;
+const MAX_EVENTS: usize = 500;
 /// Maximum length of an event's text, in bytes. This keeps an event within one page, so it fits in any pipe buffer.
-const TEXT: usize = 1000;
+const MAX_TEXT_LEN: usize = 1000;
 /// Identical events within this window are deduplicated, unless the same host or service had another event in between.
-const AGAIN: Duration = Duration::from_secs(60);
+const DEDUP_WINDOW: Duration = Duration::from_secs(60);
 
 /// Type of an event. The names are a contract (docs/reference/events.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
@@ -40,45 +40,71 @@ pub enum Kind {
     /// A host is up, for the first time or again.
     HostAlive,
     /// A host is down or unreachable.
-    HostGone,
+    #[serde(rename = "host_gone")]
+    #[value(name = "host_gone")]
+    HostDown,
     /// A host is shutting down and handing over its slices.
     HostLeaving,
     /// A host has shut down gracefully.
     HostLeft,
     /// A host has cancelled its shutdown.
-    HostStays,
+    #[serde(rename = "host_stays")]
+    #[value(name = "host_stays")]
+    ShutdownCancelled,
     /// An operator has changed a host's share: drain, resume, weight.
     Operator,
     /// This host has taken over slices, or given some away.
     SlicesMoved,
     /// The health check of a service fails on a host.
-    ServiceIll,
+    #[serde(rename = "service_ill")]
+    #[value(name = "service_ill")]
+    ServiceUnhealthy,
     /// The health check of a service succeeds again.
-    ServiceWell,
+    #[serde(rename = "service_well")]
+    #[value(name = "service_well")]
+    ServiceHealthy,
     /// A real server has become unhealthy, as this host sees it.
-    ServerIll,
+    #[serde(rename = "server_ill")]
+    #[value(name = "server_ill")]
+    ServerUnhealthy,
     /// A real server has become healthy again.
-    ServerWell,
+    #[serde(rename = "server_well")]
+    #[value(name = "server_well")]
+    ServerHealthy,
     /// Clients reach other hosts but not this one; it gives its slices up.
-    Unreached,
+    #[serde(rename = "unreached")]
+    #[value(name = "unreached")]
+    DeliveryFailed,
     /// Clients reach this host again.
-    Reached,
+    #[serde(rename = "reached")]
+    #[value(name = "reached")]
+    DeliveryRestored,
     /// This host is running but must not serve.
-    HoldsBack,
+    #[serde(rename = "holds_back")]
+    #[value(name = "holds_back")]
+    NotServing,
     /// The kernel of this host has stopped accepting because the lease expired; the host joins anew.
-    LeaseLapsed,
+    #[serde(rename = "lease_lapsed")]
+    #[value(name = "lease_lapsed")]
+    LeaseExpired,
     /// This host has stopped serving and is rejoining the cluster.
-    Rejoins,
+    #[serde(rename = "rejoins")]
+    #[value(name = "rejoins")]
+    Rejoining,
     /// Another program has changed the packet path; the agent has restored it.
     Repaired,
     /// The kernel has refused a change.
     KernelRefused,
     /// A new configuration is active.
-    Definition,
+    #[serde(rename = "definition")]
+    #[value(name = "definition")]
+    Config,
     /// A warning about this host was raised.
     Warning,
     /// A warning about this host was resolved.
-    WarningOver,
+    #[serde(rename = "warning_over")]
+    #[value(name = "warning_over")]
+    WarningResolved,
 }
 
 impl Kind {
@@ -128,7 +154,7 @@ impl Event {
 
 /// An event that has not been recorded yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct News {
+pub struct NewEvent {
     pub kind: Kind,
     pub level: Level,
     /// The host that the event concerns, or `None` for this host.
@@ -138,10 +164,10 @@ pub struct News {
     pub text: String,
 }
 
-impl News {
+impl NewEvent {
     /// Creates an event about this host as a whole.
     pub fn new(kind: Kind, level: Level, text: impl Into<String>) -> Self {
-        News { kind, level, host: None, service: None, servers: Vec::new(), text: text.into() }
+        NewEvent { kind, level, host: None, service: None, servers: Vec::new(), text: text.into() }
     }
 
     /// Creates a warning-level event about this host.
@@ -151,17 +177,17 @@ impl News {
 
     #[cfg(test)]
     pub fn host(self, host: impl Into<String>) -> Self {
-        News { host: Some(host.into()), ..self }
+        NewEvent { host: Some(host.into()), ..self }
     }
 
     /// Sets the service that the event concerns.
     pub fn service(self, service: impl Into<String>) -> Self {
-        News { service: Some(service.into()), ..self }
+        NewEvent { service: Some(service.into()), ..self }
     }
 
     /// Sets the real servers that the event concerns.
     pub fn servers(self, servers: Vec<String>) -> Self {
-        News { servers, ..self }
+        NewEvent { servers, ..self }
     }
 }
 
@@ -175,13 +201,13 @@ struct Shared {
     reporter: String,
     /// The ID immediately preceding this agent's first event.
     before: u64,
-    kept: Mutex<Kept>,
+    kept: Mutex<History>,
     /// ID of the latest event, for tasks that are waiting for the next one.
     last: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct History {
     last: u64,
     events: VecDeque<Event>,
 }
@@ -189,7 +215,7 @@ struct Kept {
 impl Events {
     #[cfg(test)]
     pub fn new(cluster: &str, reporter: &str) -> Self {
-        Self::with(cluster, reporter, VecDeque::new())
+        Self::with_history(cluster, reporter, VecDeque::new())
     }
 
     /// Creates the event list, including any events handed over by the agent that this process replaced.
@@ -197,14 +223,15 @@ impl Events {
         let file = path(run_dir);
         let handed_over = files::read(&file);
         let _ = fs::remove_file(&file);
-        Self::with(cluster, reporter, handed_over.unwrap_or_default())
+        Self::with_history(cluster, reporter, handed_over.unwrap_or_default())
     }
 
-    fn with(cluster: &str, reporter: &str, events: VecDeque<Event>) -> Self {
+    fn with_history(cluster: &str, reporter: &str, events: VecDeque<Event>) -> Self {
         // Start IDs at the current time in milliseconds. No previous agent can have produced enough events for its IDs
         // to exceed that.
         let last = events.back().map_or(0, |event| event.id).max(clock::unix_ns() / 1_000_000);
-        let (cluster, reporter, kept) = (cluster.into(), reporter.into(), Mutex::new(Kept { last, events }));
+        let (cluster, reporter, kept) =
+            (cluster.into(), reporter.into(), Mutex::new(History { last, events }));
         let waiting = watch::Sender::new(last);
         Events(Arc::new(Shared { cluster, reporter, before: last, kept, last: waiting }))
     }
@@ -219,19 +246,19 @@ impl Events {
     }
 
     /// Returns the ID immediately preceding this agent's first event.
-    pub fn before_own(&self) -> u64 {
+    pub fn initial_id(&self) -> u64 {
         self.0.before
     }
 
     /// Returns the ID of the latest event.
-    pub fn last(&self) -> u64 {
+    pub fn last_id(&self) -> u64 {
         self.0.kept.lock().last
     }
 
     /// Logs and stores an event.
-    pub fn tell(&self, news: News) {
+    pub fn emit(&self, news: NewEvent) {
         let (level, text) = (news.level, news.text.clone());
-        match self.remember(news) {
+        match self.push(news) {
             Some(event) if tracing::enabled!(target: JOURNAL, tracing::Level::WARN) => {
                 log_fields(&event, &text)
             }
@@ -242,22 +269,24 @@ impl Events {
 
     /// Stores an event that has already been logged, possibly in more detail. It is still sent to the journal, for its
     /// structured fields.
-    pub fn keep(&self, news: News) {
-        if let Some(event) = self.remember(news) {
+    pub fn record(&self, news: NewEvent) {
+        if let Some(event) = self.push(news) {
             log_fields(&event, &event.text);
         }
     }
 
     /// Appends an event to the list. Returns `None` if it duplicates the previous one.
-    fn remember(&self, news: News) -> Option<Event> {
-        let News { kind, level, host, service, servers, mut text } = news;
-        let end = (0..=TEXT.min(text.len())).rev().find(|&end| text.is_char_boundary(end));
+    fn push(&self, news: NewEvent) -> Option<Event> {
+        let NewEvent { kind, level, host, service, servers, mut text } = news;
+        let end = (0..=MAX_TEXT_LEN.min(text.len())).rev().find(|&end| text.is_char_boundary(end));
         text.truncate(end.unwrap_or(0));
         let host = host.unwrap_or_else(|| self.0.reporter.clone());
         let now = SystemTime::UNIX_EPOCH + Duration::from_nanos(clock::unix_ns());
         let mut kept = self.0.kept.lock();
         let before = kept.events.iter().rev().find(|event| event.host == host && event.service == service);
-        if before.is_some_and(|event| (event.kind, &event.text) == (kind, &text) && event.age(now) < AGAIN) {
+        if before
+            .is_some_and(|event| (event.kind, &event.text) == (kind, &text) && event.age(now) < DEDUP_WINDOW)
+        {
             return None;
         }
         kept.last += 1;
@@ -273,7 +302,7 @@ impl Events {
             servers,
             text,
         };
-        if kept.events.len() == KEPT {
+        if kept.events.len() == MAX_EVENTS {
             kept.events.pop_front();
         }
         kept.events.push_back(event.clone());
@@ -322,22 +351,22 @@ fn path(run_dir: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use onemac_testkit::damage::{self, Samples};
+    use onemac_testkit::fuzz::{self, Samples};
 
     use super::*;
 
-    fn news(text: &str) -> News {
-        News::warning(Kind::Warning, text)
+    fn news(text: &str) -> NewEvent {
+        NewEvent::warning(Kind::Warning, text)
     }
 
     #[test]
     fn retains_most_recent_events_with_ids() {
         let events = Events::new("c", "a");
-        (0..KEPT + 3).for_each(|n| events.keep(news(&n.to_string()).host("b").service("dns")));
+        (0..MAX_EVENTS + 3).for_each(|n| events.record(news(&n.to_string()).host("b").service("dns")));
         let kept = events.after(0);
-        assert_eq!((kept.len(), kept[0].text.as_str()), (KEPT, "3"));
-        assert_eq!(kept[KEPT - 1].id, events.last());
-        assert_eq!(events.after(events.last() - 1).len(), 1);
+        assert_eq!((kept.len(), kept[0].text.as_str()), (MAX_EVENTS, "3"));
+        assert_eq!(kept[MAX_EVENTS - 1].id, events.last_id());
+        assert_eq!(events.after(events.last_id() - 1).len(), 1);
         let json = serde_json::to_value(&kept[0]).unwrap();
         assert_eq!(json["kind"], "warning");
         assert_eq!(
@@ -351,21 +380,21 @@ mod tests {
     #[test]
     fn truncates_long_text_at_char_boundary() {
         let events = Events::new("c", "a");
-        events.keep(news(&"ö".repeat(TEXT)));
-        events.keep(news(&format!("x{}", "ö".repeat(TEXT))));
+        events.record(news(&"ö".repeat(MAX_TEXT_LEN)));
+        events.record(news(&format!("x{}", "ö".repeat(MAX_TEXT_LEN))));
         let lengths: Vec<usize> = events.after(0).iter().map(|event| event.text.len()).collect();
-        assert_eq!(lengths, [TEXT, TEXT - 1]);
+        assert_eq!(lengths, [MAX_TEXT_LEN, MAX_TEXT_LEN - 1]);
     }
 
     #[test]
     fn deduplicates_consecutive_events_per_host() {
         let events = Events::new("c", "a");
         for host in ["b", "b", "c", "b"] {
-            events.keep(news("again").host(host));
+            events.record(news("again").host(host));
         }
         assert_eq!(events.after(0).len(), 2);
-        events.keep(News::new(Kind::WarningOver, Level::Info, "over").host("b"));
-        events.keep(news("again").host("b"));
+        events.record(NewEvent::new(Kind::WarningResolved, Level::Info, "over").host("b"));
+        events.record(news("again").host("b"));
         assert_eq!(events.after(0).len(), 4);
     }
 
@@ -374,10 +403,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let first = Events::open(dir, "c", "a");
-        first.keep(news("one"));
+        first.record(news("one"));
         first.hand_over(dir, true);
         let second = Events::open(dir, "c", "a");
-        second.keep(news("two"));
+        second.record(news("two"));
         let events = second.after(0);
         assert_eq!(events.iter().map(|event| event.text.as_str()).collect::<Vec<_>>(), ["one", "two"]);
         assert!(events[0].id < events[1].id);
@@ -406,14 +435,14 @@ mod tests {
     #[test]
     fn damaged_events_do_not_panic() {
         let events = Events::new("c", "h1");
-        for (kind, text) in [(Kind::HostGone, "h2 is gone"), (Kind::Operator, "h3 is drained")] {
-            events.tell(News::new(kind, Level::Info, text).host("h2").service("dns"));
+        for (kind, text) in [(Kind::HostDown, "h2 is gone"), (Kind::Operator, "h3 is drained")] {
+            events.emit(NewEvent::new(kind, Level::Info, text).host("h2").service("dns"));
         }
         let left = serde_json::to_vec(&events.0.kept.lock().events).unwrap();
-        damage::hand("events", &Samples::of([left]), |bytes| {
+        fuzz::fuzz_bytes("events", &Samples::new([left]), |bytes| {
             let Ok(left) = serde_json::from_slice(bytes) else { return };
-            let events = Events::with("c", "h1", left);
-            events.remember(News::new(Kind::HostGone, Level::Info, "h2 is gone"));
+            let events = Events::with_history("c", "h1", left);
+            events.push(NewEvent::new(Kind::HostDown, Level::Info, "h2 is gone"));
             drop(events.after(0));
         });
     }

@@ -21,7 +21,7 @@ const TEXT: usize = 48 * 1024;
 
 /// Returns whether standard error is connected to the journal. It is compared with the socket that systemd names in
 /// `JOURNAL_STREAM`, because a shell may have redirected the descriptor.
-pub fn has_stderr() -> bool {
+pub fn is_stderr_connected() -> bool {
     let own = fstat(io::stderr()).map(|own| format!("{}:{}", own.st_dev, own.st_ino));
     std::env::var("JOURNAL_STREAM").is_ok_and(|named| own == Ok(named))
 }
@@ -54,13 +54,13 @@ impl Write for Journal {
 }
 
 /// A `tracing` layer that converts events into journal entries.
-pub struct Entries(pub Log);
+pub struct JournalLayer(pub Log);
 
-impl<S: Subscriber> Layer<S> for Entries {
+impl<S: Subscriber> Layer<S> for JournalLayer {
     fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
         let mut entry = Entry::default();
         event.record(&mut entry);
-        self.0.line(&entry.finish(*event.metadata().level()));
+        self.0.push_line(&entry.finish(*event.metadata().level()));
     }
 }
 
@@ -132,7 +132,7 @@ mod tests {
     use tracing_subscriber::layer::SubscriberExt;
 
     use super::*;
-    use crate::observe::events::{Events, Kind, News};
+    use crate::observe::events::{Events, Kind, NewEvent};
 
     /// Receives the next entry and parses it as the journal does.
     fn entry(journal: &UnixDatagram) -> BTreeMap<String, String> {
@@ -156,11 +156,11 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let path = path.path().join("file");
         let journal = UnixDatagram::bind(&path).unwrap();
-        let log = Log::to(Journal::at(&path).unwrap()).unwrap();
-        let subscriber = tracing_subscriber::registry().with(Entries(log.clone()));
+        let log = Log::to_writer(Journal::at(&path).unwrap()).unwrap();
+        let subscriber = tracing_subscriber::registry().with(JournalLayer(log.clone()));
         // Write more lines than the socket and the queue can hold.
         tracing::subscriber::with_default(subscriber, || (0..20_000).for_each(|n| tracing::info!("{n}")));
-        assert!(log.losses().lines > 0 && log.losses().goes_on);
+        assert!(log.losses().lines > 0 && log.losses().ongoing);
         assert!(!log.finish(Duration::from_millis(50)));
         drop(journal);
     }
@@ -171,15 +171,18 @@ mod tests {
         let path = path.path().join("file");
         let journal = UnixDatagram::bind(&path).unwrap();
         journal.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-        let log = Log::to(Journal::at(&path).unwrap()).unwrap();
-        let subscriber = tracing_subscriber::registry().with(Entries(log));
+        let log = Log::to_writer(Journal::at(&path).unwrap()).unwrap();
+        let subscriber = tracing_subscriber::registry().with(JournalLayer(log));
         tracing::subscriber::with_default(subscriber, || {
             let events = Events::new("c", "a");
-            let ill =
-                || News::warning(Kind::ServiceIll, "it says \u{1b}[2J\nand more").host("b").service("dns");
-            events.tell(ill());
-            events.tell(ill());
-            events.keep(News::warning(Kind::HoldsBack, "deaf"));
+            let ill = || {
+                NewEvent::warning(Kind::ServiceUnhealthy, "it says \u{1b}[2J\nand more")
+                    .host("b")
+                    .service("dns")
+            };
+            events.emit(ill());
+            events.emit(ill());
+            events.record(NewEvent::warning(Kind::NotServing, "deaf"));
             tracing::info!(number = 7, "{}", "ö".repeat(TEXT));
         });
         let first = entry(&journal);

@@ -21,7 +21,7 @@ use crate::observe::warnings::Warnings;
 const QUEUE: usize = 2048;
 
 /// How long the warning about dropped lines lasts after the last loss.
-const WARNING_STANDS: Duration = Duration::from_secs(600);
+const WARNING_DURATION: Duration = Duration::from_secs(600);
 
 /// A handle to the log queue. Clones share the same queue.
 #[derive(Clone)]
@@ -51,7 +51,7 @@ pub struct Losses {
     /// Number of lines lost so far.
     pub lines: u64,
     /// Whether lines are currently being dropped.
-    pub goes_on: bool,
+    pub ongoing: bool,
 }
 
 impl Log {
@@ -59,19 +59,19 @@ impl Log {
     ///
     /// It does not write through [`io::stderr`], whose lock would be held for as long as a write is blocked.
     pub fn to_stderr() -> io::Result<Self> {
-        Self::to(File::from(io::stderr().as_fd().try_clone_to_owned()?))
+        Self::to_writer(File::from(io::stderr().as_fd().try_clone_to_owned()?))
     }
 
     /// Creates a log that writes each line to `reader` immediately, from a dedicated thread.
-    pub fn to(mut reader: impl Write + Send + 'static) -> io::Result<Self> {
+    pub fn to_writer(mut reader: impl Write + Send + 'static) -> io::Result<Self> {
         let log = Log(Arc::new(Shared { queue: Mutex::default(), changed: Condvar::new() }));
         let shared = log.clone();
-        thread::Builder::new().name("log".into()).spawn(move || shared.write_on(&mut reader))?;
+        thread::Builder::new().name("log".into()).spawn(move || shared.run_writer(&mut reader))?;
         Ok(log)
     }
 
     /// Queues a line, or counts it as dropped if the queue is full. Never blocks on the destination.
-    pub fn line(&self, line: &[u8]) {
+    pub fn push_line(&self, line: &[u8]) {
         let mut queue = self.0.queue.lock();
         if queue.full {
             queue.lost += 1;
@@ -84,17 +84,17 @@ impl Log {
 
     pub fn losses(&self) -> Losses {
         let queue = self.0.queue.lock();
-        Losses { lines: queue.lost, goes_on: queue.full || queue.failed }
+        Losses { lines: queue.lost, ongoing: queue.full || queue.failed }
     }
 
     /// Raises a warning while lines are being dropped and for some time afterwards. Returns the value to pass as
     /// `before` in the next call.
     pub fn warn_of_losses(&self, before: Losses, warnings: &Warnings) -> Losses {
         let losses = self.losses();
-        if losses.goes_on {
-            warnings.raise_fault_for(WARNING_STANDS, LocalFault::LogBlocked);
+        if losses.ongoing {
+            warnings.raise_fault_for(WARNING_DURATION, LocalFault::LogBlocked);
         } else if losses != before {
-            warnings.raise_fault_for(WARNING_STANDS, LocalFault::LogLinesDropped { count: losses.lines });
+            warnings.raise_fault_for(WARNING_DURATION, LocalFault::LogLinesDropped { count: losses.lines });
         }
         losses
     }
@@ -105,7 +105,7 @@ impl Log {
         !self.0.changed.wait_while_for(&mut self.0.queue.lock(), busy, limit).timed_out()
     }
 
-    fn write_on(&self, reader: &mut impl Write) {
+    fn run_writer(&self, reader: &mut impl Write) {
         loop {
             let mut queue = self.0.queue.lock();
             self.0.changed.wait_while(&mut queue, |queue| queue.lines.is_empty());
@@ -129,7 +129,7 @@ impl Log {
 /// Lets `tracing` use the log as a writer. Each write is one line.
 impl Write for Log {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.line(line);
+        self.push_line(line);
         Ok(line.len())
     }
 
@@ -146,35 +146,35 @@ mod tests {
     #[test]
     fn counts_lines_dropped_while_reader_is_stalled() {
         let (reader, writer) = io::pipe().unwrap();
-        let log = Log::to(writer).unwrap();
+        let log = Log::to_writer(writer).unwrap();
         let line = [b"x".repeat(99), b"\n".to_vec()].concat();
         // Write more lines than a pipe (64 KiB) and the queue can hold.
         let sent = 4 * QUEUE as u64;
-        (0..sent).for_each(|_| log.line(&line));
+        (0..sent).for_each(|_| log.push_line(&line));
         let lost = log.losses().lines;
-        assert!(lost > 0 && log.losses().goes_on);
+        assert!(lost > 0 && log.losses().ongoing);
         assert!(!log.finish(Duration::from_millis(50)));
 
         let reading = thread::spawn(move || {
             let lines = BufReader::new(reader).lines().map(Result::unwrap);
             lines.take_while(|line| line != "after").collect::<Vec<_>>()
         });
-        while log.losses().goes_on {
+        while log.losses().ongoing {
             thread::yield_now();
         }
-        log.line(b"after\n");
+        log.push_line(b"after\n");
         let lines = reading.join().unwrap();
         assert_eq!(lines.iter().filter(|line| line.len() == 99).count() as u64, sent - lost);
-        assert_eq!(log.losses(), Losses { lines: lost, goes_on: false });
+        assert_eq!(log.losses(), Losses { lines: lost, ongoing: false });
     }
 
     #[test]
     fn closed_pipe_only_drops_lines() {
         let (reader, writer) = io::pipe().unwrap();
         drop(reader);
-        let log = Log::to(writer).unwrap();
-        log.line(b"to nobody\n");
+        let log = Log::to_writer(writer).unwrap();
+        log.push_line(b"to nobody\n");
         assert!(log.finish(Duration::from_secs(10)));
-        assert_eq!(log.losses(), Losses { lines: 1, goes_on: true });
+        assert_eq!(log.losses(), Losses { lines: 1, ongoing: true });
     }
 }

@@ -42,7 +42,7 @@ const METRICS: &[Metric] = &[
         each(["joining", "serving", "draining", "leaving", "left"], |state| ([("state", state.to_owned())], f64::from(s.state == state)))
     }),
     metric("onemac_lease_remaining_seconds", "Time until the lease expires and the kernel stops accepting VIP traffic, unless it is renewed", |s| plain_f(s.lease_ms as f64 / 1000.0)),
-    metric("onemac_lease_lapses_total", "Number of times the lease expired while the agent was running", |s| plain(s.counters.leases_lapsed)),
+    metric("onemac_lease_lapses_total", "Number of times the lease expired while the agent was running", |s| plain(s.counters.leases_expired)),
     metric("onemac_lease_renewals_total", "Number of lease renewals", |s| plain(s.counters.renewals)),
     metric("onemac_view_agreed", "Whether all hosts agree on the cluster membership", |s| plain(s.view.agreed)),
     metric("onemac_view_disagreement_seconds", "Time for which the hosts have disagreed on the cluster membership; 0 if they agree", |s| plain_f(s.view.disagreed_ms as f64 / 1000.0)),
@@ -61,14 +61,14 @@ const METRICS: &[Metric] = &[
         all(&s.hosts, |h| each(&h.services, |(service, it)| ([("host", h.name.clone()), ("service", service.clone())], f64::from(it.healthy))))
     }),
     metric("onemac_host_blind", "Whether a host receives no VIP traffic although other hosts do", |s| {
-        each(&s.hosts, |h| ([("host", h.name.clone())], f64::from(h.blind)))
+        each(&s.hosts, |h| ([("host", h.name.clone())], f64::from(h.no_delivery)))
     }),
     metric("onemac_host_probe_seconds", "Time since the last delivery probe from a host", |s| {
         all(&s.hosts, |h| some([("v4", h.seen_ms.v4), ("v6", h.seen_ms.v6)], |(family, ms)| {
             Some(([("host", h.name.clone()), ("family", family.to_owned())], ms? as f64 / 1000.0))
         }))
     }),
-    metric("onemac_hosts_gone_total", "Number of times a host was declared down", |s| plain(s.counters.hosts_gone)),
+    metric("onemac_hosts_gone_total", "Number of times a host was declared down", |s| plain(s.counters.hosts_down)),
     metric("onemac_slices", "Number of slices on this host by state: accepted, changing (handover in progress) or moved (handed over, connections may remain)", |s| {
         all(&s.services, |v| each([("accepted", v.owned), ("changing", v.unsettled), ("moved", v.moving)], |(state, n)| {
             ([("service", v.name.clone()), ("state", state.to_owned())], f64::from(n))
@@ -93,16 +93,16 @@ const METRICS: &[Metric] = &[
     metric("onemac_backend_weight", "Current weight of a real server; 0 if it is drained", |s| backends(s, |b| Some(f64::from(b.weight)))),
     metric("onemac_backend_connections", "Number of open TCP connections to a real server through this director", |s| backends(s, |b| b.connections.map(f64::from))),
     metric("onemac_backend_new_connections_total", "Number of connections that this director has forwarded to a real server", |s| backends(s, |b| b.traffic.connections.map(|n| n as f64))),
-    metric("onemac_backend_packets_total", "Number of packets to and from a real server through this director", |s| of_backends(s, |t| [t.packets_in, t.packets_out])),
-    metric("onemac_backend_bytes_total", "Number of bytes to and from a real server through this director", |s| of_backends(s, |t| [t.bytes_in, t.bytes_out])),
+    metric("onemac_backend_packets_total", "Number of packets to and from a real server through this director", |s| backend_traffic(s, |t| [t.packets_in, t.packets_out])),
+    metric("onemac_backend_bytes_total", "Number of bytes to and from a real server through this director", |s| backend_traffic(s, |t| [t.bytes_in, t.bytes_out])),
     metric("onemac_backends_failed", "Whether a service has too few healthy real servers, so that new connections go to the sorry server or follow `all_failed`", |s| {
         each(s.services.iter().filter(|v| !v.backends.is_empty()), |v| ([("service", v.name.clone())], f64::from(v.last_resort.is_some())))
     }),
     metric("onemac_forwarded_connections_total", "Number of connections that this director has forwarded for a service", |s| {
         some(&s.services, |it| Some(([("service", it.name.clone())], it.traffic.connections? as f64)))
     }),
-    metric("onemac_forwarded_packets_total", "Number of packets to and from a service's real servers through this director", |s| of_services(s, |t| [t.packets_in, t.packets_out])),
-    metric("onemac_forwarded_bytes_total", "Number of bytes to and from a service's real servers through this director", |s| of_services(s, |t| [t.bytes_in, t.bytes_out])),
+    metric("onemac_forwarded_packets_total", "Number of packets to and from a service's real servers through this director", |s| service_traffic(s, |t| [t.packets_in, t.packets_out])),
+    metric("onemac_forwarded_bytes_total", "Number of bytes to and from a service's real servers through this director", |s| service_traffic(s, |t| [t.bytes_in, t.bytes_out])),
     metric("onemac_check_results_lost_total", "Number of health check results dropped because the agent was busy", |s| plain(s.counters.checks_lost)),
     metric("onemac_commits_total", "Number of nftables updates that changed this host's slices, by result", |s| {
         let c = &s.counters.commits;
@@ -184,7 +184,7 @@ fn server(backend: &Backend) -> String {
 }
 
 /// Returns an inbound and an outbound sample for each real server.
-fn of_backends(status: &Status, values: fn(&Traffic) -> [Option<u64>; 2]) -> Samples {
+fn backend_traffic(status: &Status, values: fn(&Traffic) -> [Option<u64>; 2]) -> Samples {
     all(&status.services, |service| {
         all(&service.backends, |it| {
             some(["in", "out"].into_iter().zip(values(&it.traffic)), |(direction, value)| {
@@ -199,7 +199,7 @@ fn of_backends(status: &Status, values: fn(&Traffic) -> [Option<u64>; 2]) -> Sam
     })
 }
 
-fn of_services(status: &Status, values: fn(&Traffic) -> [Option<u64>; 2]) -> Samples {
+fn service_traffic(status: &Status, values: fn(&Traffic) -> [Option<u64>; 2]) -> Samples {
     all(&status.services, |service| {
         some(["in", "out"].into_iter().zip(values(&service.traffic)), |(direction, value)| {
             Some(([("service", service.name.clone()), ("direction", direction.to_owned())], value? as f64))
@@ -231,13 +231,13 @@ pub fn text(status: Arc<Status>) -> Result<String, fmt::Error> {
     registry.register_collector(Box::new(Snapshot(status)));
     let mut text = String::new();
     text::encode_registry(&mut text, &registry)?;
-    Ok(text.lines().map(|line| by_samples(line) + "\n").collect())
+    Ok(text.lines().map(|line| add_total_suffix(line) + "\n").collect())
 }
 
 /// Converts a line from OpenMetrics, which the library writes, to the older and more widely supported text format.
 /// OpenMetrics omits the `_total` suffix from a counter's metadata, whereas the older format uses the same name
 /// everywhere.
-fn by_samples(line: &str) -> String {
+fn add_total_suffix(line: &str) -> String {
     let mut words = line.splitn(4, ' ');
     if let (Some("#"), Some(what), Some(name), Some(rest)) =
         (words.next(), words.next(), words.next(), words.next())
@@ -297,7 +297,7 @@ mod tests {
     #[test]
     fn counter_names_are_consistent_and_labels_are_escaped() {
         let mut status = example();
-        status.counters.leases_lapsed = 3;
+        status.counters.leases_expired = 3;
         let packets = crate::control::messages::Packets { accepted: 5, rejected: 15, relayed: 0 };
         status.counters.packets = Some([("dns".into(), packets)].into());
         status.hosts[0].name = "a\"b".into();

@@ -4,9 +4,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::control::messages::{About, Status, Warning};
+use crate::control::messages::{Status, Subject, Warning};
 use crate::observe::conditions::{Unhealthy, subject_state};
-use crate::util::names::{natural, some};
+use crate::util::names::{join_abbreviated, natural_sort_key};
 
 /// Maximum length of a health check's error, in characters. A check command can print anything, but an ordinary error must fit,
 /// because it often ends with the fix.
@@ -16,7 +16,7 @@ const SENTENCES: usize = 3;
 
 /// A group of warnings with the same code and advice.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Trouble {
+pub struct WarningGroup {
     /// The condition code, or empty if the agent's release predates codes.
     pub code: String,
     /// One sentence for each cause.
@@ -24,7 +24,7 @@ pub struct Trouble {
     pub remedy: String,
 }
 
-impl Trouble {
+impl WarningGroup {
     /// Returns the sentences, each followed by the code.
     pub fn lines(&self) -> impl Iterator<Item = String> {
         self.what.iter().map(|what| with_code(what, &self.code))
@@ -39,7 +39,7 @@ pub fn with_code(what: &str, code: &str) -> String {
 type Cause = (String, Option<String>);
 
 /// Groups the warnings of a status.
-pub fn troubles(status: &Status) -> Vec<Trouble> {
+pub fn group_warnings(status: &Status) -> Vec<WarningGroup> {
     let mut groups: Vec<Vec<&Warning>> = Vec::new();
     let mut warnings: Vec<&Warning> =
         status.warnings.iter().filter(|it| !is_caused_by_firewall(it, status)).collect();
@@ -55,7 +55,7 @@ pub fn troubles(status: &Status) -> Vec<Trouble> {
         }
     }
     let alive = status.hosts.iter().filter(|host| host.alive).map(|host| host.name.as_str()).collect();
-    let trouble = |group: Vec<&Warning>| Trouble {
+    let trouble = |group: Vec<&Warning>| WarningGroup {
         code: group[0].code.clone(),
         what: sentences(&group, &alive),
         remedy: group[0].advice.clone(),
@@ -66,7 +66,7 @@ pub fn troubles(status: &Status) -> Vec<Trouble> {
 /// Whether a service is unhealthy on this host while the local firewall blocks it. The firewall's warning then has the better
 /// advice.
 fn is_caused_by_firewall(warning: &Warning, status: &Status) -> bool {
-    let Some(About { service: Some(service), on: Some(host), .. }) = &warning.about else { return false };
+    let Some(Subject { service: Some(service), on: Some(host), .. }) = &warning.about else { return false };
     *host == status.host && status.warnings.iter().any(|other| other.blocked_services.contains(service))
 }
 
@@ -140,18 +140,19 @@ fn sentences(warnings: &[&Warning], alive: &BTreeSet<&str>) -> Vec<String> {
 
 impl Sentence<'_> {
     fn text(mut self, alive: &BTreeSet<&str>) -> String {
-        self.services.sort_by_cached_key(|service| natural(service));
+        self.services.sort_by_cached_key(|service| natural_sort_key(service));
         let mut places: Vec<&str> = self.places.iter().copied().collect();
-        places.sort_by_cached_key(|place| natural(place));
+        places.sort_by_cached_key(|place| natural_sort_key(place));
         let is_host = self.services == [""];
         let subjects = if is_host { &places } else { &self.services };
         let noun = if is_host { "host" } else { "service" };
         let (plural, is) = if subjects.len() == 1 { ("", "is") } else { ("s", "are") };
-        let mut text = format!("{noun}{plural} {} {is} {}", some(subjects), subject_state(&self.state));
+        let mut text =
+            format!("{noun}{plural} {} {is} {}", join_abbreviated(subjects), subject_state(&self.state));
         if !is_host && !places.is_empty() {
             text += &match places.len() > 2 && self.places == *alive {
                 true => format!(" on all {} hosts", places.len()),
-                false => format!(" on {}", some(&places)),
+                false => format!(" on {}", join_abbreviated(&places)),
             };
         }
         match self.why {
@@ -163,7 +164,7 @@ impl Sentence<'_> {
 
 /// Returns the cause without the details that vary between services, namely the checked address and the number of other
 /// failures.
-fn cause(about: &About) -> Cause {
+fn cause(about: &Subject) -> Cause {
     let short = |why: &String| {
         let why = &Unhealthy::decode(why).to_string();
         let why = match why.split_once(": ") {
@@ -213,7 +214,7 @@ mod tests {
     }
 
     /// Returns the summary sentences for unhealthy services, each given as (service, host, reason).
-    fn told(ill: &[(&str, &str, &str)]) -> Vec<String> {
+    fn summarize(ill: &[(&str, &str, &str)]) -> Vec<String> {
         let mut status = example();
         let mut third = status.hosts[0].clone();
         third.name = "c".into();
@@ -221,7 +222,7 @@ mod tests {
         for (service, on, why) in ill {
             status.warnings.push(unhealthy(service, on, why));
         }
-        let troubles = troubles(&status);
+        let troubles = group_warnings(&status);
         assert_eq!(troubles.len(), 1, "{troubles:?}");
         troubles.into_iter().flat_map(|trouble| trouble.what).collect()
     }
@@ -229,13 +230,16 @@ mod tests {
     #[test]
     fn same_cause_is_merged() {
         let refused = "192.0.2.53:25/tcp: connection refused (1 more failed)";
-        assert_eq!(told(&[("mail", "b", refused)]), [format!("service mail is unhealthy on b: {refused}")]);
+        assert_eq!(
+            summarize(&[("mail", "b", refused)]),
+            [format!("service mail is unhealthy on b: {refused}")]
+        );
         let everywhere = ["a", "b", "c"].map(|host| ("mail", host, refused));
-        assert_eq!(told(&everywhere), [format!("service mail is unhealthy on all 3 hosts: {refused}")]);
+        assert_eq!(summarize(&everywhere), [format!("service mail is unhealthy on all 3 hosts: {refused}")]);
         let other = "[2001:db8::53]:80/tcp: connection refused";
         let both = [("mail", "a", refused), ("web", "a", other), ("dns", "b", "SERVFAIL")];
         assert_eq!(
-            told(&both),
+            summarize(&both),
             [
                 "services mail, web are unhealthy on a: connection refused",
                 "service dns is unhealthy on b: SERVFAIL"
@@ -247,13 +251,13 @@ mod tests {
     fn advice_at_the_end_of_an_error_is_kept() {
         let error = "/usr/bin/killall exited with status 1: haproxy(7): Operation not permitted haproxy: no process found \
                      (the check runs as nobody; set `user: root` if it needs privileges)";
-        assert_eq!(told(&[("web", "a", error)]), [format!("service web is unhealthy on a: {error}")]);
+        assert_eq!(summarize(&[("web", "a", error)]), [format!("service web is unhealthy on a: {error}")]);
     }
 
     #[test]
     fn long_errors_and_many_causes_are_shortened() {
         let long = "y ".repeat(500_000);
-        let said = told(&[
+        let said = summarize(&[
             ("a", "a", &long),
             ("b", "a", "\u{fffd}ELF\u{fffd}\u{fffd} \n x"),
             ("c", "a", "1"),
@@ -261,7 +265,7 @@ mod tests {
         ]);
         assert!(said.iter().all(|line| line.len() < ERROR_CHARS + 40), "{said:?}");
         assert_eq!(said.len(), SENTENCES);
-        let binary = told(&[("b", "a", "\u{fffd}ELF\u{fffd}\u{fffd} \n x")]);
+        let binary = summarize(&[("b", "a", "\u{fffd}ELF\u{fffd}\u{fffd} \n x")]);
         assert_eq!(binary, ["service b is unhealthy on a: ELF x"]);
     }
 
@@ -272,7 +276,8 @@ mod tests {
         let failing = [("web", "a"), ("web", "b"), ("dns", "a")];
         status.warnings = failing.map(|(service, host)| unhealthy(service, host, "timeout")).into();
         status.warnings.push(firewall);
-        let shown: Vec<String> = troubles(&status).into_iter().flat_map(|trouble| trouble.what).collect();
+        let shown: Vec<String> =
+            group_warnings(&status).into_iter().flat_map(|trouble| trouble.what).collect();
         assert_eq!(
             shown,
             ["service dns is unhealthy on a: timeout", "service web is unhealthy on b: timeout", "blocked"]
@@ -287,8 +292,9 @@ mod tests {
             down("b"),
             Problem::new("outage", "resume").urgent_if(true).into(),
         ];
-        let first =
-            |status: &Status| troubles(status).into_iter().map(|it| it.what[0].clone()).collect::<Vec<_>>();
+        let first = |status: &Status| {
+            group_warnings(status).into_iter().map(|it| it.what[0].clone()).collect::<Vec<_>>()
+        };
         assert_eq!(first(&status), ["outage", "log lines are lost", "host b is down: no heartbeat for 9 s"]);
         status.warnings.push(down("a"));
         assert_eq!(first(&status)[2], "hosts a, b are down");

@@ -6,7 +6,7 @@ use std::fmt::{self, Display, Formatter};
 use std::fs;
 use std::time::{Duration, Instant};
 
-use onemac_rules::Counted;
+use onemac_rules::PacketCounts;
 
 use crate::control::messages::{Packets, Status};
 
@@ -17,26 +17,27 @@ const SPAN: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub struct Counters {
     /// The total and rejected packet counts last reported for each service.
-    told: BTreeMap<String, (u64, u64)>,
+    last_reported: BTreeMap<String, (u64, u64)>,
 }
 
 impl Counters {
     /// Reads the counters for each service. Returns `None` if the rules are missing or the process lacks permission to
     /// read them.
     pub fn read(&mut self) -> Option<BTreeMap<String, Packets>> {
-        let counted = crate::config::instance::rules().and_then(|mut rules| rules.counted()).ok()?;
-        (!counted.is_empty()).then(|| self.tell(counted))
+        let counted =
+            crate::config::instance::open_netfilter().and_then(|mut rules| rules.packet_counts()).ok()?;
+        (!counted.is_empty()).then(|| self.derive_rejected(counted))
     }
 
     /// Derives the number of rejected packets by subtracting the other counters from the total. The counters are not
     /// read atomically, so the result may be slightly low. It is kept from decreasing, because a metrics collector
     /// would treat that as a counter reset.
-    fn tell(&mut self, counted: BTreeMap<String, Counted>) -> BTreeMap<String, Packets> {
-        let tell = |(service, Counted { all, accepted, relayed }): (String, _)| {
-            let (all_before, before) = self.told.get(&service).copied().unwrap_or_default();
+    fn derive_rejected(&mut self, counted: BTreeMap<String, PacketCounts>) -> BTreeMap<String, Packets> {
+        let tell = |(service, PacketCounts { all, accepted, relayed }): (String, _)| {
+            let (all_before, before) = self.last_reported.get(&service).copied().unwrap_or_default();
             let least = if all < all_before { 0 } else { before };
             let rejected = all.saturating_sub(accepted + relayed).max(least);
-            self.told.insert(service.clone(), (all, rejected));
+            self.last_reported.insert(service.clone(), (all, rejected));
             (service, Packets { accepted, rejected, relayed })
         };
         counted.into_iter().map(tell).collect()
@@ -89,7 +90,7 @@ impl Traffic {
     /// Returns the packet rates of the agent's host, which must be this machine. Returns `None` until there have been
     /// two readings.
     pub fn read(&mut self, status: &Status) -> Option<Rates> {
-        let device = &status.device;
+        let device = &status.interface;
         let before = self.last.as_ref().filter(|last| last.device == *device);
         if before.is_some_and(|before| before.at.elapsed() < SPAN) {
             return self.rates;
@@ -134,7 +135,8 @@ mod tests {
     fn rejected_count_is_monotonic_until_rules_are_reinstalled() {
         let mut counters = Counters::default();
         let mut rejected = |all, accepted, relayed| {
-            counters.tell([("dns".into(), Counted { all, accepted, relayed })].into())["dns"].rejected
+            counters.derive_rejected([("dns".into(), PacketCounts { all, accepted, relayed })].into())["dns"]
+                .rejected
         };
         assert_eq!(rejected(100, 30, 10), 60);
         // Three packets arrived while the counters were being read.

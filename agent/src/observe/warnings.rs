@@ -13,14 +13,14 @@ use parking_lot::Mutex;
 
 use crate::control::messages::Warning;
 use crate::observe::conditions::{Code, Condition, LocalFault, Text};
-use crate::observe::events::{Events, Kind, Level, News};
+use crate::observe::events::{Events, Kind, Level, NewEvent};
 use crate::util::clock;
 
 /// Key of the warning that the `on_event` command is failing.
 const ON_EVENT: &str = "on_event";
 
 /// Keys of the warnings about faults that affect this host's clients or soon will. These are shown on every host.
-const OF_CLIENTS: [&str; 10] = [
+const CLIENT_AFFECTING: [&str; 10] = [
     "IPv6",
     "conntrack",
     "firewall",
@@ -36,7 +36,7 @@ const OF_CLIENTS: [&str; 10] = [
 /// The set of active warnings. Clones share the same set.
 #[derive(Clone, Debug, Default)]
 pub struct Warnings {
-    standing: Arc<Mutex<BTreeMap<String, Warning>>>,
+    active: Arc<Mutex<BTreeMap<String, Warning>>>,
     /// Expiry times of the warnings about transient faults.
     ends: Arc<Mutex<BTreeMap<&'static str, Time>>>,
     events: Events,
@@ -60,13 +60,13 @@ impl Warnings {
 
     /// Like [`raise`](Self::raise), for a warning with more fields. Its code comes from the key.
     pub fn raise_warning(&self, key: &str, warning: Warning) {
-        let warning = warning.code(Code::of_kind(key));
-        let before = self.standing.lock().insert(key.to_owned(), warning.clone());
+        let warning = warning.code(Code::from_kind(key));
+        let before = self.active.lock().insert(key.to_owned(), warning.clone());
         let line = format!("{} [{}]; {}", warning.what, warning.code, warning.advice);
         match before {
             // Only log this warning, because an event would send the `on_event` command its own failure.
             None if key == ON_EVENT => tracing::warn!("{line}"),
-            None => self.events.tell(News::warning(Kind::Warning, line)),
+            None => self.events.emit(NewEvent::warning(Kind::Warning, line)),
             Some(before) if before != warning => tracing::warn!("{line}"),
             Some(_) => {}
         }
@@ -110,31 +110,35 @@ impl Warnings {
     }
 
     pub fn clear(&self, key: &str) {
-        let Some(Warning { what, .. }) = self.standing.lock().remove(key) else { return };
+        let Some(Warning { what, .. }) = self.active.lock().remove(key) else { return };
         match key {
             ON_EVENT => tracing::info!("resolved: {what}"),
-            _ => self.events.tell(News::new(Kind::WarningOver, Level::Info, format!("resolved: {what}"))),
+            _ => self.events.emit(NewEvent::new(
+                Kind::WarningResolved,
+                Level::Info,
+                format!("resolved: {what}"),
+            )),
         }
     }
 
     /// Returns the active warning with this key, if any.
-    pub fn standing(&self, key: &str) -> Option<Warning> {
-        self.standing.lock().get(key).cloned()
+    pub fn get(&self, key: &str) -> Option<Warning> {
+        self.active.lock().get(key).cloned()
     }
 
     /// Returns the active warnings, sorted by key.
     pub fn list(&self) -> Vec<Warning> {
-        let urgent = |key: &String| OF_CLIENTS.contains(&key.as_str());
-        let standing = self.standing.lock();
+        let urgent = |key: &String| CLIENT_AFFECTING.contains(&key.as_str());
+        let standing = self.active.lock();
         let of_kind =
             |(key, it): (&String, &Warning)| Warning { kind: key.clone(), urgent: urgent(key), ..it.clone() };
         standing.iter().map(of_kind).collect()
     }
 
     /// Returns the active warnings about faults that affect this host's clients.
-    pub fn of_clients(&self) -> Vec<Warning> {
-        let standing = self.standing.lock();
-        OF_CLIENTS.iter().filter_map(|key| standing.get(*key).cloned()).collect()
+    pub fn client_affecting(&self) -> Vec<Warning> {
+        let standing = self.active.lock();
+        CLIENT_AFFECTING.iter().filter_map(|key| standing.get(*key).cloned()).collect()
     }
 }
 
@@ -145,12 +149,12 @@ mod tests {
     #[test]
     fn key_selects_the_code() {
         let warnings = Warnings::default();
-        for key in OF_CLIENTS {
+        for key in CLIENT_AFFECTING {
             warnings.raise(key, "what", "advice");
         }
         let listed = warnings.list();
         assert!(listed.iter().all(|warning| warning.code != "other"), "{listed:?}");
-        assert_eq!(warnings.standing("conntrack").unwrap().code, "conntrack-full");
+        assert_eq!(warnings.get("conntrack").unwrap().code, "conntrack-full");
     }
 
     #[test]
@@ -168,6 +172,10 @@ mod tests {
         warnings.set("arp", None::<&str>, "");
         assert!(warnings.list().is_empty());
         let told: Vec<Kind> = warnings.events().after(0).iter().map(|event| event.kind).collect();
-        assert_eq!(told, [Kind::Warning, Kind::WarningOver], "another text of the same is in the log alone");
+        assert_eq!(
+            told,
+            [Kind::Warning, Kind::WarningResolved],
+            "another text of the same is in the log alone"
+        );
     }
 }

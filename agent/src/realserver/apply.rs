@@ -10,7 +10,7 @@ use crate::kernel::link::Links;
 use crate::kernel::sysctl;
 use crate::observe::warnings::Warnings;
 use crate::storage::files::Origin;
-use crate::storage::kernel_objects::make_directory;
+use crate::storage::kernel_objects::create_directory;
 use crate::util::error::Result;
 
 const FILE: &str = "steps.json";
@@ -18,37 +18,37 @@ const FILE: &str = "steps.json";
 /// Returns the directory that records the applied steps. It is separate from an agent's files in the same run
 /// directory, and is specific to the network namespace because several real servers may share one file system.
 fn directory(run_dir: &Path) -> PathBuf {
-    let number: String = Origin::here().namespace.chars().filter(char::is_ascii_digit).collect();
+    let number: String = Origin::current().namespace.chars().filter(char::is_ascii_digit).collect();
     run_dir.join("realserver").join(number)
 }
 
 /// Returns this machine's addresses, each with its interface name.
 pub async fn own_addresses() -> Result<Vec<(IpAddr, String)>> {
-    Links::open()?.held_addresses().await
+    Links::open()?.all_addresses().await
 }
 
 /// Applies the plan to this machine and returns the changes. Steps from an earlier plan for the service that are not in
 /// this one are reverted. If the first plan for a service fails, it is rolled back completely.
 pub async fn apply(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<String>> {
-    let _turn = take_turn(run_dir)?;
+    let _turn = acquire_lock(run_dir)?;
     let is_new = |record: Record| !record.value.contains_key(service);
     let new = Record::load(&directory(run_dir), FILE).is_ok_and(is_new);
-    let applied = carry_out(plan, service, run_dir).await;
+    let applied = apply_plan(plan, service, run_dir).await;
     if new && applied.is_err() {
-        take_back(service, run_dir).await?;
+        revert(service, run_dir).await?;
     }
     applied
 }
 
-async fn carry_out(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<String>> {
+async fn apply_plan(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<String>> {
     let links = Links::open()?;
-    if let Some(device) = crate::config::instance::devices().first() {
+    if let Some(device) = crate::config::instance::agent_interfaces().first() {
         return Err(failed!(
             "interface {device} exists, so an onemac agent is running or has run on this machine; cluster hosts do not \
              need `onemac realserver` (use `onemac clean` to remove what a crashed agent left behind)"
         ));
     }
-    refuse_foreign(&links, plan).await?;
+    ensure_no_vip_conflict(&links, plan).await?;
     let dir = directory(run_dir);
     let mut record = Record::load(&dir, FILE)?;
     let wanted: Vec<&Step> = plan.tunnels.iter().chain(&plan.steps).collect();
@@ -61,24 +61,24 @@ async fn carry_out(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<Str
         }
     }
     for step in &plan.tunnels {
-        make(&links, &mut record, service, step, &mut changed).await?;
+        apply_step(&links, &mut record, service, step, &mut changed).await?;
     }
     if !plan.settings.is_empty() {
         // Record the service even if it needed no steps, because it still depends on its sysctls.
         record.value.entry(service.to_owned()).or_default();
         record.save()?;
     }
-    let mut sysctls = sysctl::Changed::load(&dir, &Warnings::default())?;
+    let mut sysctls = sysctl::SavedSysctls::load(&dir, &Warnings::default())?;
     changed.extend(sysctls.apply(&plan.settings)?);
     for step in &plan.steps {
-        make(&links, &mut record, service, step, &mut changed).await?;
+        apply_step(&links, &mut record, service, step, &mut changed).await?;
     }
     Ok(changed)
 }
 
 /// Fails if a VIP is configured on another interface, where it would respond to ARP.
-async fn refuse_foreign(links: &Links, plan: &Plan) -> Result<()> {
-    for (address, device) in links.held_addresses().await? {
+async fn ensure_no_vip_conflict(links: &Links, plan: &Plan) -> Result<()> {
+    for (address, device) in links.all_addresses().await? {
         let is_wanted = |step: &&Step| matches!(step, Step::Address { address: vip, .. } if *vip == address);
         // Allow both loopback and our own interfaces, since another service may need the address on the other one.
         if device != LOOPBACK && !device.starts_with("onemac-") && plan.steps.iter().any(|s| is_wanted(&s)) {
@@ -92,7 +92,7 @@ async fn refuse_foreign(links: &Links, plan: &Plan) -> Result<()> {
 }
 
 /// Applies a step unless it is already in effect. Only steps that we applied are recorded as ours.
-async fn make(
+async fn apply_step(
     links: &Links,
     record: &mut Record,
     service: &str,
@@ -118,7 +118,7 @@ async fn make(
         record.save()?;
     }
     if !there {
-        links.carry_out(step).await?;
+        links.apply_step(step).await?;
         changed.push(step.to_string());
     }
     Ok(())
@@ -134,20 +134,20 @@ fn forget(record: &mut Record, service: &str, step: &Step) -> Result<()> {
 /// Reverts the steps that `apply` made for a service, except those that another service needs, and returns the changes.
 /// Removing the last service also restores the original sysctls.
 pub async fn clean(service: &str, run_dir: &Path) -> Result<Vec<String>> {
-    let _turn = take_turn(run_dir)?;
-    take_back(service, run_dir).await
+    let _turn = acquire_lock(run_dir)?;
+    revert(service, run_dir).await
 }
 
 /// Acquires a lock so that concurrent commands cannot overwrite each other's recorded steps.
-fn take_turn(run_dir: &Path) -> Result<File> {
+fn acquire_lock(run_dir: &Path) -> Result<File> {
     let dir = directory(run_dir);
-    make_directory(&dir)?;
+    create_directory(&dir)?;
     let path = dir.join("lock");
     let locked = File::create(&path).and_then(|file| file.lock().map(|()| file));
     locked.map_err(cannot!("lock {}", path.display()))
 }
 
-async fn take_back(service: &str, run_dir: &Path) -> Result<Vec<String>> {
+async fn revert(service: &str, run_dir: &Path) -> Result<Vec<String>> {
     let links = Links::open()?;
     let dir = directory(run_dir);
     let mut record = Record::load(&dir, FILE)?;
@@ -161,7 +161,7 @@ async fn take_back(service: &str, run_dir: &Path) -> Result<Vec<String>> {
     record.value.remove(service);
     record.save()?;
     if record.value.is_empty() {
-        let mut sysctls = sysctl::Changed::load(&dir, &Warnings::default())?;
+        let mut sysctls = sysctl::SavedSysctls::load(&dir, &Warnings::default())?;
         removed.extend(sysctls.paths().iter().map(|path| format!("restored {path}")));
         sysctls.restore()?;
     }

@@ -9,4 +9,4 @@ mod plan;
 mod record;
 mod routes;
 
-pub use plan::{example, plan};
+pub use plan::{example_server, plan};

@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use onemac_config::{
-    Backends, Definition, Link, Method, PortRange, Protocol, ServerAddress, Service, Tunnel,
+    Backends, ClusterConfig, Link, Method, PortRange, Protocol, ServerAddress, Service, Tunnel,
 };
 use onemac_rules::sysctl::Sysctl;
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,8 @@ pub enum Step {
     /// that director.
     Network { of: IpAddr },
     /// A routing rule that sends a service's replies to [`TABLE`].
-    Answers { from: IpAddr, protocol: Transport, first: u16, last: u16 },
+    #[serde(rename = "answers")]
+    ReplyRule { from: IpAddr, protocol: Transport, first: u16, last: u16 },
 }
 
 /// The interface on which a real server holds the VIPs without advertising them.
@@ -82,23 +83,23 @@ pub enum Transport {
 /// Builds the plan for a machine with the addresses and interfaces in `own`. If the operator selected a real server
 /// with `named`, builds the plan for that server instead.
 pub fn plan(
-    definition: &Definition,
+    config: &ClusterConfig,
     service: &str,
     own: &[(IpAddr, String)],
     named: Option<IpAddr>,
 ) -> Result<Plan> {
-    let (names, name) = (setup::services(definition), service);
+    let (names, name) = (setup::services(config), service);
     if !names.iter().any(|known| known == name) {
         return Err(usage!(
             "unknown service `{name}`; the services in the configuration are {}",
             names.join(", ")
         ));
     }
-    let forwarded = definition.service(name).and_then(|service| Some((service, service.backends.as_ref()?)));
+    let forwarded = config.service(name).and_then(|service| Some((service, service.backends.as_ref()?)));
     let Some((service, backends)) = forwarded else {
         return Err(usage!("service `{name}` has no `backends`; the cluster hosts serve it directly"));
     };
-    let vips = if service.vips.is_empty() { &definition.vips } else { &service.vips };
+    let vips = if service.vips.is_empty() { &config.vips } else { &service.vips };
     let is_here =
         |address: &IpAddr| named.map_or(own.iter().any(|(own, _)| own == address), |named| named == *address);
     let here: Vec<(IpAddr, Option<u16>)> =
@@ -114,7 +115,7 @@ pub fn plan(
         ));
     }
     // Tunnel endpoints are shared between services.
-    let tunnelled = definition.services.iter().filter_map(|service| service.backends.as_ref());
+    let tunnelled = config.services.iter().filter_map(|service| service.backends.as_ref());
     let tunnelled = tunnelled.filter(|backends| backends.method == Method::Tunnel);
     let ends: BTreeSet<IpAddr> =
         tunnelled.flat_map(machines).map(|(address, _)| address).filter(is_here).collect();
@@ -124,19 +125,19 @@ pub fn plan(
                 Method::Direct => direct(name, vips),
                 _ => tunnel(name, backends.tunnel, vips, &here, &ends),
             };
-            if definition.link != Link::Unicast {
+            if config.link != Link::Unicast {
                 let devices = own.iter().filter(|(address, _)| here.iter().any(|(here, _)| here == address));
                 let devices: BTreeSet<&str> = devices.map(|(_, device)| device.as_str()).collect();
-                plan.settings.extend(deaf_to_groups(vips, &devices));
+                plan.settings.extend(drop_l2_multicast(vips, &devices));
             }
             Ok(plan)
         }
         Method::Nat => match &backends.gateway {
-            _ if backends.snat => Ok(nothing(format!(
+            _ if backends.snat => Ok(empty_plan(format!(
                 "{name}: nothing to do; with `snat`, replies return to the director without special routing"
             ))),
-            Some(gateway) => way_back(service, gateway.address, &here),
-            None => Ok(nothing(format!(
+            Some(gateway) => nat_return_path(service, gateway.address, &here),
+            None => Ok(empty_plan(format!(
                 "{name}: nothing to do on this machine, but replies must return through a director; set `gateway` or \
                  `snat: true` in the configuration"
             ))),
@@ -146,8 +147,8 @@ pub fn plan(
 
 /// Picks a real server to show an example plan for, if this machine is not one itself (the operator's workstation, for
 /// example).
-pub fn example(definition: &Definition, service: &str, own: &[(IpAddr, String)]) -> Option<IpAddr> {
-    let backends = definition.service(service)?.backends.as_ref()?;
+pub fn example_server(config: &ClusterConfig, service: &str, own: &[(IpAddr, String)]) -> Option<IpAddr> {
+    let backends = config.service(service)?.backends.as_ref()?;
     let addresses: Vec<IpAddr> = machines(backends).map(|(address, _)| address).collect();
     let is_one = own.iter().any(|(own, _)| addresses.contains(own));
     addresses.first().copied().filter(|_| !is_one)
@@ -163,7 +164,7 @@ fn machines(backends: &Backends) -> impl Iterator<Item = (IpAddr, Option<u16>)> 
     })
 }
 
-fn nothing(about: String) -> Plan {
+fn empty_plan(about: String) -> Plan {
     Plan { about, tunnels: Vec::new(), settings: Vec::new(), steps: Vec::new() }
 }
 
@@ -172,7 +173,7 @@ fn nothing(about: String) -> Plan {
 fn direct(name: &str, vips: &[IpAddr]) -> Plan {
     Plan {
         about: format!("{name}: this machine accepts packets for the VIPs and replies directly to clients"),
-        settings: silent_in_arp(vips),
+        settings: arp_suppression(vips),
         steps: vips.iter().map(|vip| Step::address(*vip, LOOPBACK)).collect(),
         tunnels: Vec::new(),
     }
@@ -186,7 +187,7 @@ fn tunnel(
     ends: &BTreeSet<IpAddr>,
 ) -> Plan {
     let mut tunnels: Vec<Step> = Vec::new();
-    let mut settings = silent_in_arp(vips);
+    let mut settings = arp_suppression(vips);
     for (local, _) in here {
         for vip in vips {
             let (kind, device) = match (vip.is_ipv6(), local.is_ipv6()) {
@@ -248,7 +249,7 @@ fn tunnel(
 
 /// Returns the sysctls that stop interfaces from responding to ARP for addresses on the loopback interface, which they
 /// all do by default. IPv6 does not have this behaviour.
-fn silent_in_arp(vips: &[IpAddr]) -> Vec<Sysctl> {
+fn arp_suppression(vips: &[IpAddr]) -> Vec<Sysctl> {
     if !vips.iter().any(IpAddr::is_ipv4) {
         return Vec::new();
     }
@@ -273,7 +274,7 @@ fn silent_in_arp(vips: &[IpAddr]) -> Vec<Sysctl> {
 /// Returns the sysctls for clusters whose client traffic goes to a multicast MAC. This machine may receive those frames
 /// too, and would otherwise respond to them in addition to the packets that a director forwards. IPv6 has no `all`
 /// setting for this, so it is set per interface.
-fn deaf_to_groups(vips: &[IpAddr], devices: &BTreeSet<&str>) -> Vec<Sysctl> {
+fn drop_l2_multicast(vips: &[IpAddr], devices: &BTreeSet<&str>) -> Vec<Sysctl> {
     let v4 = vips.iter().any(IpAddr::is_ipv4).then(|| "net/ipv4/conf/all".to_owned());
     let v6 = devices.iter().filter(|_| vips.iter().any(IpAddr::is_ipv6));
     let v6 = v6.map(|device| format!("net/ipv6/conf/{device}"));
@@ -297,11 +298,11 @@ fn setting(device: &str, name: &str, value: u32, accepted: &'static [u32], reaso
 /// The highest port that a routing rule accepts. See `fib_rule_port_range_valid` in include/net/fib_rules.h.
 const PORT_MAX: u16 = 65534;
 
-fn way_back(service: &Service, gateway: IpAddr, here: &[(IpAddr, Option<u16>)]) -> Result<Plan> {
+fn nat_return_path(service: &Service, gateway: IpAddr, here: &[(IpAddr, Option<u16>)]) -> Result<Plan> {
     let mut steps = vec![Step::Network { of: gateway }, Step::Gateway(gateway)];
     for (from, port) in here.iter().filter(|(from, _)| from.is_ipv4() == gateway.is_ipv4()) {
         let ranges = match port {
-            Some(port) => vec![PortRange::one(*port)],
+            Some(port) => vec![PortRange::single(*port)],
             None if service.ports.is_empty() => vec![PortRange { first: 1, last: PORT_MAX }],
             None => service.ports.clone(),
         };
@@ -320,7 +321,7 @@ fn way_back(service: &Service, gateway: IpAddr, here: &[(IpAddr, Option<u16>)]) 
                 Protocol::Tcp => Transport::Tcp,
                 Protocol::Udp => Transport::Udp,
             };
-            let answers = |range: &PortRange| Step::Answers {
+            let answers = |range: &PortRange| Step::ReplyRule {
                 from: *from,
                 protocol,
                 first: range.first,
@@ -390,7 +391,7 @@ impl fmt::Display for Step {
             Step::Gateway(gateway) => {
                 write!(f, "ip {}route add default via {gateway} table {TABLE} proto kernel", family(*gateway))
             }
-            Step::Answers { from, protocol, first, last } => {
+            Step::ReplyRule { from, protocol, first, last } => {
                 let protocol = match protocol {
                     Transport::Tcp => "tcp",
                     Transport::Udp => "udp",
@@ -424,10 +425,10 @@ mod tests {
              hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\n\
              services:\n- {{ name: mail, ports: [25, 587], backends: {{ {backends} }} }}\n"
         );
-        let definition = onemac_config::parse("a", &text).unwrap();
+        let config = onemac_config::parse("a", &text).unwrap();
         let own: Vec<(IpAddr, String)> =
             own.split(' ').map(|own| (own.parse().unwrap(), "eth0".into())).collect();
-        let plan = plan(&definition, "mail", &own, None).map_err(|e| e.to_string())?;
+        let plan = plan(&config, "mail", &own, None).map_err(|e| e.to_string())?;
         Ok(plan.to_string().lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join("\n"))
     }
 

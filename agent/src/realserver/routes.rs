@@ -13,7 +13,7 @@ use rtnetlink::{LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 
 use super::plan::{Kind, Step, TABLE, Transport};
 use crate::kernel::link::Links;
-use crate::kernel::rtnl::{self, OURS, errno, family, host_prefix, netlink_failure};
+use crate::kernel::rtnl::{self, ROUTE_PROTOCOL, errno, family, host_prefix, netlink_failure};
 use crate::util::error::{Failure, Result};
 
 impl Links {
@@ -22,7 +22,7 @@ impl Links {
         match step {
             Step::Tunnel { name, .. } => self.exists(name).await,
             Step::Address { address, device } => {
-                Ok(self.held_addresses().await?.iter().any(|(held, on)| held == address && on == device))
+                Ok(self.all_addresses().await?.iter().any(|(held, on)| held == address && on == device))
             }
             Step::Gateway(gateway) => {
                 let routes = self.routes(step, *gateway).await?;
@@ -35,17 +35,17 @@ impl Links {
                 let routes = self.routes(step, *of).await?;
                 Ok(routes.iter().any(|route| is_network(route, *of, TABLE)))
             }
-            Step::Answers { from, .. } => {
+            Step::ReplyRule { from, .. } => {
                 let ip = if from.is_ipv4() { rtnetlink::IpVersion::V4 } else { rtnetlink::IpVersion::V6 };
                 let rules = self.handle().rule().get(ip).execute().try_collect::<Vec<RuleMessage>>().await;
-                let wanted = answers(step);
+                let wanted = reply_rule(step);
                 let same = |rule: &RuleMessage| wanted.attributes.iter().all(|a| rule.attributes.contains(a));
                 Ok(rules.map_err(|e| failure(step, &e))?.iter().any(same))
             }
         }
     }
 
-    pub(super) async fn carry_out(&self, step: &Step) -> Result<()> {
+    pub(super) async fn apply_step(&self, step: &Step) -> Result<()> {
         let done = match step {
             Step::Tunnel { name, kind, local } => {
                 let (kind, data) = tunnel(*kind, *local);
@@ -61,7 +61,9 @@ impl Links {
                 let there = there.ok_or_else(|| failed!("this machine has no interface {device}"))?;
                 return self.add_address(device, there.index, *address).await;
             }
-            Step::Gateway(gateway) => self.handle().route().add(way_back(*gateway)).replace().execute().await,
+            Step::Gateway(gateway) => {
+                self.handle().route().add(return_route(*gateway)).replace().execute().await
+            }
             Step::Network { of } => {
                 let main = RouteHeader::RT_TABLE_MAIN.into();
                 let routes = self.routes(step, *of).await?;
@@ -73,9 +75,9 @@ impl Links {
                 };
                 self.handle().route().add(in_our_table(network)).replace().execute().await
             }
-            Step::Answers { .. } => {
+            Step::ReplyRule { .. } => {
                 let mut request = self.handle().rule().add();
-                *request.message_mut() = answers(step);
+                *request.message_mut() = reply_rule(step);
                 request.execute().await
             }
         };
@@ -93,7 +95,7 @@ impl Links {
                 None => return Ok(false),
             },
             Step::Address { address, device } => return self.remove_address(device, *address).await,
-            Step::Gateway(gateway) => self.handle().route().del(way_back(*gateway)).execute().await,
+            Step::Gateway(gateway) => self.handle().route().del(return_route(*gateway)).execute().await,
             Step::Network { of } => {
                 let routes = self.routes(step, *of).await?;
                 let Some(network) = routes.into_iter().find(|route| is_network(route, *of, TABLE)) else {
@@ -101,7 +103,7 @@ impl Links {
                 };
                 self.handle().route().del(network).execute().await
             }
-            Step::Answers { .. } => self.handle().rule().del(answers(step)).execute().await,
+            Step::ReplyRule { .. } => self.handle().rule().del(reply_rule(step)).execute().await,
         };
         undone.map(|()| true).map_err(|e| failure(step, &e))
     }
@@ -128,7 +130,7 @@ fn is_network(route: &RouteMessage, address: IpAddr, table: u32) -> bool {
 /// Returns a copy of the route for [`TABLE`].
 fn in_our_table(mut route: RouteMessage) -> RouteMessage {
     route.header.table = RouteHeader::RT_TABLE_UNSPEC;
-    route.header.protocol = OURS;
+    route.header.protocol = ROUTE_PROTOCOL;
     route.attributes.retain(|a| {
         matches!(a, RouteAttribute::Destination(_) | RouteAttribute::Oif(_) | RouteAttribute::PrefSource(_))
     });
@@ -153,17 +155,17 @@ fn tunnel(kind: Kind, local: IpAddr) -> (InfoKind, InfoData) {
     }
 }
 
-fn way_back(gateway: IpAddr) -> RouteMessage {
-    let mut route = RouteMessageBuilder::<IpAddr>::new().table_id(TABLE).protocol(OURS).build();
+fn return_route(gateway: IpAddr) -> RouteMessage {
+    let mut route = RouteMessageBuilder::<IpAddr>::new().table_id(TABLE).protocol(ROUTE_PROTOCOL).build();
     route.header.address_family = family(gateway.is_ipv4());
     route.attributes.push(RouteAttribute::Gateway(gateway.into()));
     route
 }
 
 /// Builds the routing rule for a service's replies. Returns an empty message for any other kind of step.
-fn answers(step: &Step) -> RuleMessage {
+fn reply_rule(step: &Step) -> RuleMessage {
     let mut rule = RuleMessage::default();
-    let Step::Answers { from, protocol, first, last } = step else { return rule };
+    let Step::ReplyRule { from, protocol, first, last } = step else { return rule };
     rule.header.family = family(from.is_ipv4());
     rule.header.src_len = host_prefix(from);
     rule.header.action = RuleAction::ToTable;
@@ -177,7 +179,7 @@ fn answers(step: &Step) -> RuleMessage {
         RuleAttribute::SourcePortRange(RulePortRange { start: *first, end: *last }),
         RuleAttribute::Table(TABLE),
         RuleAttribute::Priority(TABLE),
-        RuleAttribute::Protocol(OURS),
+        RuleAttribute::Protocol(ROUTE_PROTOCOL),
     ];
     rule
 }

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use onemac_config::Definition;
+use onemac_config::ClusterConfig;
 
 use crate::config::setup;
 use crate::storage::files;
@@ -16,36 +16,36 @@ pub fn replace(file: &Path, text: &str) -> Result<(), String> {
     if former == text.as_bytes() {
         return Ok(());
     }
-    write(&beside(file), &former)?;
+    write(&backup_path(file), &former)?;
     write(file, text.as_bytes())
 }
 
 /// Returns a warning message if `text` would overwrite local edits that were never loaded.
-pub fn edit_lost(file: &Path, text: &str, in_force: &Definition) -> Option<String> {
+pub fn describe_lost_edits(file: &Path, text: &str, in_force: &ClusterConfig) -> Option<String> {
     let differs = fs::read(file).is_ok_and(|there| there != text.as_bytes());
-    let is_applied = || setup::read_definition(file).is_ok_and(|there| there == *in_force);
+    let is_applied = || setup::read_config(file).is_ok_and(|there| there == *in_force);
     (differs && !is_applied()).then(|| {
         format!(
             "the config file had local edits that were never loaded; they were saved to {}",
-            beside(file).display()
+            backup_path(file).display()
         )
     })
 }
 
-/// Returns the contents that [`take_back`] would restore, or `None` if the file does not currently contain `text`.
-pub fn former(file: &Path, text: &str) -> Result<Option<Vec<u8>>, String> {
+/// Returns the contents that [`restore_backup`] would restore, or `None` if the file does not currently contain `text`.
+pub fn read_backup(file: &Path, text: &str) -> Result<Option<Vec<u8>>, String> {
     let is_applied = fs::read(file).is_ok_and(|there| there == text.as_bytes());
-    let former = is_applied.then(|| fs::read(beside(file))).transpose();
+    let former = is_applied.then(|| fs::read(backup_path(file))).transpose();
     former.map_err(|error| format!("cannot read the previous config: {error}"))
 }
 
 /// Restores the backup if the file currently contains `text`.
-pub fn take_back(file: &Path, text: &str) -> Result<(), String> {
-    former(file, text)?.map_or(Ok(()), |former| write(file, &former))
+pub fn restore_backup(file: &Path, text: &str) -> Result<(), String> {
+    read_backup(file, text)?.map_or(Ok(()), |former| write(file, &former))
 }
 
 /// Returns the path of the backup, such as `cluster.yaml.former`.
-fn beside(file: &Path) -> PathBuf {
+fn backup_path(file: &Path) -> PathBuf {
     let mut name = file.as_os_str().to_owned();
     name.push(".former");
     name.into()
@@ -80,16 +80,19 @@ mod tests {
         replace(&file, "two").unwrap();
         replace(&file, "two").unwrap();
         assert_eq!(texts(), ["two", "one"]);
-        take_back(&file, "three").unwrap();
+        restore_backup(&file, "three").unwrap();
         assert_eq!(texts(), ["two", "one"], "somebody has written another one since");
-        take_back(&file, "two").unwrap();
+        restore_backup(&file, "two").unwrap();
         assert_eq!(texts(), ["one", "one"]);
 
         let text = include_str!("../../../examples/first.yaml");
         let in_force = onemac_config::parse("first.yaml", text).unwrap();
-        assert!(edit_lost(&file, text, &in_force).is_some_and(|lost| lost.contains("cluster.yaml.former")));
-        assert_eq!(edit_lost(&file, "one", &in_force), None, "the edit itself is applied");
+        assert!(
+            describe_lost_edits(&file, text, &in_force)
+                .is_some_and(|lost| lost.contains("cluster.yaml.former"))
+        );
+        assert_eq!(describe_lost_edits(&file, "one", &in_force), None, "the edit itself is applied");
         fs::write(&file, text).unwrap();
-        assert_eq!(edit_lost(&file, "two", &in_force), None);
+        assert_eq!(describe_lost_edits(&file, "two", &in_force), None);
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use onemac_core::node::Checkpoint;
-use onemac_core::view::DefinitionId;
+use onemac_core::view::ConfigId;
 use serde::{Deserialize, Serialize};
 
 use crate::control::messages::VERSION;
@@ -19,14 +19,14 @@ use crate::util::clock;
 pub const FILE: &str = "life.json";
 
 /// Version of the file format. A file that has a different version or cannot be parsed is ignored.
-const FORM: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// Key of the warning that the checkpoint cannot be written.
 const WARNING: &str = "checkpoint";
 
 /// Key of the warning about a slow write, and how long that warning stays active.
 const SLOW: &str = "run directory";
-const SLOW_STANDS: Duration = Duration::from_secs(10);
+const SLOW_WARNING_DURATION: Duration = Duration::from_secs(10);
 
 /// Contents of the checkpoint file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,8 @@ pub struct FileContent {
     boot: String,
     host: String,
     /// The configuration that the kernel was set up for.
-    definition: DefinitionId,
+    #[serde(rename = "definition")]
+    config: ConfigId,
     /// The protocol version that the agent used.
     speaks: u8,
     /// State that lets the core continue the same incarnation, if that is possible.
@@ -56,9 +57,9 @@ pub struct CheckpointFile {
 
 impl CheckpointFile {
     /// Creates the handle without writing anything, so the previous agent's checkpoint is preserved.
-    pub fn new(run_dir: &Path, host: &str, definition: DefinitionId, warnings: Warnings) -> Self {
-        let (boot, host) = (files::boot(), host.into());
-        let content = FileContent { form: FORM, boot, host, definition, speaks: VERSION, core: None };
+    pub fn new(run_dir: &Path, host: &str, config: ConfigId, warnings: Warnings) -> Self {
+        let (boot, host) = (files::boot_id(), host.into());
+        let content = FileContent { form: FORMAT_VERSION, boot, host, config, speaks: VERSION, core: None };
         CheckpointFile { path: run_dir.join(FILE), content, warnings, unwritten: false }
     }
 
@@ -70,13 +71,13 @@ impl CheckpointFile {
     /// update it, leaving it older than that agent's last report to the other hosts.
     pub fn take_over(&mut self) -> Option<FileContent> {
         let last = self.read()?;
-        self.keep(last.core.clone()).then_some(last)
+        self.save(last.core.clone()).then_some(last)
     }
 
     fn read(&self) -> Option<FileContent> {
         let mut last: FileContent = files::read(&self.path)?;
-        let FileContent { boot, host, definition, .. } = &self.content;
-        let same = (last.form, &last.boot, &last.host, last.definition) == (FORM, boot, host, *definition);
+        let FileContent { boot, host, config, .. } = &self.content;
+        let same = (last.form, &last.boot, &last.host, last.config) == (FORMAT_VERSION, boot, host, *config);
         if last.speaks != VERSION {
             last.core = None;
         }
@@ -84,16 +85,16 @@ impl CheckpointFile {
     }
 
     /// Saves this state for a later agent. Returns whether the write succeeded.
-    pub fn keep(&mut self, core: Option<Box<Checkpoint>>) -> bool {
+    pub fn save(&mut self, core: Option<Box<Checkpoint>>) -> bool {
         self.content.core = core;
         self.write()
     }
 
     /// Saves this state and warns if that takes longer than a heartbeat. The write is synchronous, because a later
     /// agent must never resume from a checkpoint that is older than the last report.
-    pub fn keep_within(&mut self, heartbeat: Duration, core: Option<Box<Checkpoint>>) {
+    pub fn save_and_warn_if_slow(&mut self, heartbeat: Duration, core: Option<Box<Checkpoint>>) {
         let began = clock::now();
-        self.keep(core);
+        self.save(core);
         let took = clock::now().since(began);
         if took > heartbeat {
             let ms = took.as_millis();
@@ -101,20 +102,20 @@ impl CheckpointFile {
                 "a write to the run directory took {ms} ms; if one takes longer than the lease, this host loses its slices"
             );
             let advice = "put the run directory on a tmpfs such as /run (see --run-dir)";
-            self.warnings.raise_for(SLOW, SLOW_STANDS, what, advice);
+            self.warnings.raise_for(SLOW, SLOW_WARNING_DURATION, what, advice);
         }
     }
 
     /// Retries the last write if it failed.
-    pub fn settle(&mut self) {
+    pub fn retry_write(&mut self) {
         if self.unwritten {
             self.write();
         }
     }
 
     /// Records that the kernel is now set up for a different configuration.
-    pub fn change_definition(&mut self, definition: DefinitionId) {
-        self.content.definition = definition;
+    pub fn change_config(&mut self, config: ConfigId) {
+        self.content.config = config;
         self.write();
     }
 
@@ -148,8 +149,8 @@ impl CheckpointFile {
 }
 
 /// Returns the ID of the configuration that the previous agent set the kernel up for.
-pub fn definition(run_dir: &Path) -> Option<DefinitionId> {
-    Some(files::read::<FileContent>(&run_dir.join(FILE))?.definition)
+pub fn config(run_dir: &Path) -> Option<ConfigId> {
+    Some(files::read::<FileContent>(&run_dir.join(FILE))?.config)
 }
 
 #[cfg(test)]
@@ -157,15 +158,15 @@ mod tests {
     use super::*;
     use std::process::Command;
 
-    fn checkpoint(definition: DefinitionId) -> Box<Checkpoint> {
+    fn checkpoint(config: ConfigId) -> Box<Checkpoint> {
         Box::new(Checkpoint {
             incarnation: 3,
             seq_limit: 10_000,
-            definition,
+            config,
             weight: 1,
             drained: Default::default(),
             members: Default::default(),
-            gone: Default::default(),
+            down: Default::default(),
             orphaned: Default::default(),
             orphaned_until: Default::default(),
             no_frame: Default::default(),
@@ -187,31 +188,31 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         mount(&["-t", "tmpfs", "-o", "size=64k", "tmpfs"], dir);
-        let id = DefinitionId([1; 16]);
+        let id = ConfigId([1; 16]);
         let warnings = Warnings::default();
         let mut file = CheckpointFile::new(dir, "a", id, warnings.clone());
         let said = || warnings.list().into_iter().map(|w| w.what + "; " + &w.advice).collect::<String>();
-        assert!(file.keep(Some(checkpoint(id))));
+        assert!(file.save(Some(checkpoint(id))));
 
         // Fill the disk completely, so that not even a partial file fits.
         let _ = fs::write(dir.join("large"), vec![0; 1 << 20]);
-        assert!(!file.keep(Some(checkpoint(id))));
+        assert!(!file.save(Some(checkpoint(id))));
         assert_eq!(file.read(), None);
         assert_eq!(fs::read_dir(dir).unwrap().count(), 1, "the large file alone");
         assert!(said().contains("life.json") && said().contains("as a new incarnation"), "{}", said());
         fs::remove_file(dir.join("large")).unwrap();
-        assert!(file.keep(Some(checkpoint(id))));
+        assert!(file.save(Some(checkpoint(id))));
         assert_eq!(said(), "");
 
         mount(&["-o", "remount,ro"], dir);
-        assert!(!file.keep(None));
+        assert!(!file.save(None));
         let path = dir.join("life.json").display().to_string();
         assert!(said().contains(&format!("remove {path} before you start an agent")), "{}", said());
         // The next agent must not trust a checkpoint that it cannot rewrite.
         let mut next = CheckpointFile::new(dir, "a", id, Warnings::default());
         assert!(next.read().is_some() && next.take_over().is_none());
         mount(&["-o", "remount,rw"], dir);
-        file.settle();
+        file.retry_write();
         assert_eq!((said().as_str(), next.take_over().unwrap().core), ("", None));
         assert!(Command::new("umount").arg(dir).status().unwrap().success());
     }
@@ -220,15 +221,15 @@ mod tests {
     fn slow_write_raises_temporary_warning() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let id = DefinitionId([1; 16]);
+        let id = ConfigId([1; 16]);
         let warnings = Warnings::default();
         let mut file = CheckpointFile::new(dir, "a", id, warnings.clone());
-        file.keep_within(Duration::from_secs(3600), Some(checkpoint(id)));
+        file.save_and_warn_if_slow(Duration::from_secs(3600), Some(checkpoint(id)));
         assert_eq!(warnings.list(), []);
-        file.keep_within(Duration::ZERO, Some(checkpoint(id)));
+        file.save_and_warn_if_slow(Duration::ZERO, Some(checkpoint(id)));
         warnings.expire(clock::now());
         assert!(warnings.list()[0].what.contains("a write to the run directory took"));
-        warnings.expire(clock::now() + SLOW_STANDS + Duration::from_secs(1));
+        warnings.expire(clock::now() + SLOW_WARNING_DURATION + Duration::from_secs(1));
         assert_eq!(warnings.list(), []);
     }
 
@@ -236,18 +237,18 @@ mod tests {
     fn checkpoint_requires_same_host_and_config() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let id = DefinitionId([1; 16]);
+        let id = ConfigId([1; 16]);
         let new = |host, id| CheckpointFile::new(dir, host, id, Warnings::default());
         let mut file = new("a", id);
         assert_eq!(file.read(), None);
         let checkpoint = checkpoint(id);
-        assert!(file.keep(Some(checkpoint.clone())));
+        assert!(file.save(Some(checkpoint.clone())));
         assert_eq!(new("a", id).read().unwrap().core, Some(checkpoint));
         file.content.speaks += 1;
         assert!(file.write());
         assert_eq!(new("a", id).read().unwrap().core, None);
         assert_eq!(new("b", id).read(), None);
-        assert_eq!(new("a", DefinitionId([2; 16])).read(), None);
+        assert_eq!(new("a", ConfigId([2; 16])).read(), None);
         fs::write(dir.join("life.json"), b"{").unwrap();
         assert_eq!(file.read(), None);
     }

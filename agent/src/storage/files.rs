@@ -28,7 +28,7 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
 }
 
 /// Returns the kernel's boot ID.
-pub fn boot() -> String {
+pub fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().into()
 }
 
@@ -40,16 +40,16 @@ pub struct Origin {
 }
 
 impl Origin {
-    pub fn here() -> Self {
+    pub fn current() -> Self {
         let namespace = fs::read_link("/proc/self/ns/net").unwrap_or_default();
-        Origin { boot: boot(), namespace: namespace.display().to_string() }
+        Origin { boot: boot_id(), namespace: namespace.display().to_string() }
     }
 
     /// Returns whether a file with this origin is still valid. Returns an error if it belongs to another network
     /// namespace that still exists.
-    pub fn holds(&self, file: &Path) -> Result<bool> {
-        let (Origin { boot, namespace: here }, namespace) = (Origin::here(), &self.namespace);
-        if self.boot == boot && *namespace != here && is_there(namespace) {
+    pub fn is_valid(&self, file: &Path) -> Result<bool> {
+        let (Origin { boot, namespace: here }, namespace) = (Origin::current(), &self.namespace);
+        if self.boot == boot && *namespace != here && namespace_exists(namespace) {
             let file = file.display();
             return Err(failed!(
                 "{file} belongs to an agent in another network namespace ({namespace}; this one is {here}); run the \
@@ -62,7 +62,7 @@ impl Origin {
 
 /// Returns whether a network namespace still exists, meaning that it has a process or a name. Its settings disappear
 /// with it, for example when a container is killed and restarted.
-fn is_there(namespace: &str) -> bool {
+fn namespace_exists(namespace: &str) -> bool {
     let entries = |dir: &str| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     // Assume that a process whose namespace cannot be read might be in it.
     let has_it = |process: PathBuf| match fs::read_link(process.join("ns/net")) {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nix::unistd::{AccessFlags, access};
-use onemac_decisions::definitions::{Applied, History, Kept, Named};
+use onemac_decisions::configs::{Applied, HashedConfig, History, SavedState};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -32,14 +32,14 @@ pub struct GenerationFile {
 
 impl GenerationFile {
     /// Reads the file into `kept`. In a read-only directory the generation stays unknown, since a stored one could be outdated.
-    pub fn open(config: &Path, in_force: &Named, kept: &mut Kept) -> Self {
+    pub fn open(config: &Path, in_force: &HashedConfig, kept: &mut SavedState) -> Self {
         let path = path_of(config);
         let stored: Contents = files::read(&path).unwrap_or_default();
         let is_writable = path.parent().is_some_and(|dir| access(dir, AccessFlags::W_OK).is_ok());
         kept.history = is_writable.then_some(stored.history);
         if kept.applied == Applied::default() {
             let text = fs::read_to_string(config).unwrap_or_default();
-            let is_in_force = onemac_config::parse("", &text).is_ok_and(|it| it == *in_force.definition);
+            let is_in_force = onemac_config::parse("", &text).is_ok_and(|it| it == *in_force.config);
             if is_in_force {
                 kept.applied = stored.applied.clone().with_text(text, in_force);
             }
@@ -49,7 +49,7 @@ impl GenerationFile {
 
     /// Stores the generation if it has changed. The write runs on another thread so that a slow disk cannot delay lease
     /// renewal.
-    pub fn store(&self, kept: &Kept) {
+    pub fn store(&self, kept: &SavedState) {
         let Some(history) = kept.history else { return };
         let contents = Contents { history, applied: kept.applied.without_text() };
         if std::mem::replace(&mut *self.wanted.lock(), contents.clone()) == contents {

@@ -11,12 +11,12 @@ use crate::storage::files::{self, Origin};
 use crate::util::error::Result;
 
 /// Creates a subdirectory of the run directory for these records.
-pub fn make_directory(dir: &Path) -> Result<()> {
+pub fn create_directory(dir: &Path) -> Result<()> {
     fs::create_dir_all(dir).map_err(cannot!("create directory {}", dir.display()))
 }
 
 /// A value that is persisted in a file.
-pub struct Remembered<T> {
+pub struct Persisted<T> {
     file: PathBuf,
     pub value: T,
 }
@@ -28,24 +28,24 @@ struct Written<T> {
     value: T,
 }
 
-impl<T: Default + Serialize + DeserializeOwned> Remembered<T> {
+impl<T: Default + Serialize + DeserializeOwned> Persisted<T> {
     /// Loads the value saved during the current boot, or the default if there is none.
     pub fn load(dir: &Path, name: &str) -> Result<Self> {
         let file = dir.join(name);
-        let Ok(text) = fs::read(&file) else { return Ok(Remembered { file, value: T::default() }) };
+        let Ok(text) = fs::read(&file) else { return Ok(Persisted { file, value: T::default() }) };
         let written: Written<T> = serde_json::from_slice(&text).map_err(|e| {
             failed!(
                 "{} is corrupt ({e}); undo the changes that it lists by hand, then delete it",
                 file.display()
             )
         })?;
-        let valid = written.origin.holds(&file)?;
-        Ok(Remembered { file, value: if valid { written.value } else { T::default() } })
+        let valid = written.origin.is_valid(&file)?;
+        Ok(Persisted { file, value: if valid { written.value } else { T::default() } })
     }
 
     pub fn save(&self) -> Result<()> {
-        self.file.parent().map_or(Ok(()), make_directory)?;
-        let written = Written { origin: Origin::here(), value: &self.value };
+        self.file.parent().map_or(Ok(()), create_directory)?;
+        let written = Written { origin: Origin::current(), value: &self.value };
         files::write(&self.file, &written).map_err(cannot!("write {}", self.file.display()))
     }
 }

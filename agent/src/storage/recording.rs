@@ -12,16 +12,16 @@ use std::time::Duration;
 
 use onemac_core::node::{self, Input, Node};
 use onemac_core::time::Time;
-use onemac_decisions::message::BODY_MAX;
+use onemac_decisions::message::MAX_BODY_LEN;
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of an entry, in bytes. Reports are the largest valid entries, so anything longer is corrupt.
-const ENTRY_MAX: u32 = 2 * BODY_MAX as u32;
+const ENTRY_MAX: u32 = 2 * MAX_BODY_LEN as u32;
 
 /// The header of a run, which holds all the arguments needed to recreate its [`Node`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunHeader {
-    pub start: node::Start,
+    pub start: node::StartParams,
     pub at: Time,
 }
 
@@ -36,7 +36,8 @@ pub enum Entry {
     /// The start of an agent run.
     Header(Box<RunHeader>),
     /// An input to the core, with its timestamp.
-    Told(Time, Input),
+    #[serde(rename = "Told")]
+    Input(Time, Input),
 }
 
 /// Maximum number of entries waiting to be written. This is a few seconds' worth in a large cluster.
@@ -53,7 +54,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    pub fn off() -> Self {
+    pub fn disabled() -> Self {
         Recorder { entries: None, ended: mpsc::channel().1, path: PathBuf::new() }
     }
 
@@ -61,10 +62,10 @@ impl Recorder {
     pub fn open(path: &Path) -> io::Result<Self> {
         use std::os::unix::fs::OpenOptionsExt;
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
-        Self::to(file, path)
+        Self::to_writer(file, path)
     }
 
-    fn to(file: impl Write + Send + 'static, path: &Path) -> io::Result<Self> {
+    fn to_writer(file: impl Write + Send + 'static, path: &Path) -> io::Result<Self> {
         let (entries, queue) = mpsc::sync_channel(QUEUE);
         let (failed, ended) = mpsc::channel();
         thread::Builder::new().name("recorder".into()).spawn(move || {
@@ -76,7 +77,7 @@ impl Recorder {
     }
 
     /// Appends an entry. Returns an error with the reason if the recording had to stop.
-    pub fn note(&mut self, entry: Entry) -> Result<(), String> {
+    pub fn record(&mut self, entry: Entry) -> Result<(), String> {
         let Some(entries) = &self.entries else { return Ok(()) };
         let why = match entries.try_send(entry) {
             Ok(()) => return Ok(()),
@@ -91,7 +92,7 @@ impl Recorder {
     }
 
     /// Returns whether a recording is in progress.
-    pub fn is_on(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         self.entries.is_some()
     }
 
@@ -110,7 +111,10 @@ fn write_all(file: impl Write, entries: &Receiver<Entry>) -> io::Result<()> {
         // Flush after all other entries. These include ticks, which occur several times a second.
         let flush = !matches!(
             entry,
-            Entry::Told(_, Input::Heard(_) | Input::Sent { .. } | Input::Frame | Input::Renewed { .. })
+            Entry::Input(
+                _,
+                Input::ReportsReceived(_) | Input::Sent { .. } | Input::Frame | Input::Renewed { .. }
+            )
         );
         write(&mut file, &entry, flush)?;
     }
@@ -151,26 +155,26 @@ fn next(file: &mut impl Read) -> io::Result<Option<Entry>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use onemac_core::node::{Follow, Partition};
+    use onemac_core::node::{ConnectionTracking, Partition};
     use onemac_core::time::Timing;
-    use onemac_core::view::{Cluster, DefinitionId};
-    use onemac_testkit::damage::{self, Samples};
+    use onemac_core::view::{Cluster, ConfigId};
+    use onemac_testkit::fuzz::{self, Samples};
     use std::time::Duration;
 
     fn header() -> RunHeader {
-        let start = node::Start {
+        let start = node::StartParams {
             host: "a".into(),
             mac: [2, 0, 0, 0, 0, 1],
             cluster: Cluster {
                 name: "c".into(),
-                definition: DefinitionId([3; 16]),
+                config: ConfigId([3; 16]),
                 slices: 16,
                 hosts: [("a".into(), 1), ("b".into(), 1)].into(),
                 services: vec![onemac_core::service::Service::shared("default")],
             },
             timing: Timing { heartbeat: Duration::from_millis(100), lease: Duration::from_millis(800) },
             partition: Partition::Serve,
-            follow: Follow {
+            follow: ConnectionTracking {
                 services: ["default".into(), "vpn".into()].into(),
                 sessions: ["vpn".into()].into(),
                 drain_timeout: Duration::from_secs(600),
@@ -189,13 +193,13 @@ mod tests {
         let path = path.path().join("file");
         let entries = [
             Entry::Header(Box::new(header())),
-            Entry::Told(Time(6), Input::Tick),
-            Entry::Told(Time(7), Input::Committed { change: 1, ok: true }),
-            Entry::Told(Time(8), Input::Unauthenticated { host: "b".into() }),
+            Entry::Input(Time(6), Input::Tick),
+            Entry::Input(Time(7), Input::Committed { change: 1, ok: true }),
+            Entry::Input(Time(8), Input::Unauthenticated { host: "b".into() }),
         ];
         for half in entries.chunks(2) {
             let mut recorder = Recorder::open(&path).unwrap();
-            half.iter().for_each(|e| recorder.note(e.clone()).unwrap());
+            half.iter().for_each(|e| recorder.record(e.clone()).unwrap());
             assert!(recorder.finish(Duration::from_secs(10)));
         }
         let read_all = || read(&path).unwrap().collect::<io::Result<Vec<_>>>();
@@ -213,11 +217,12 @@ mod tests {
         // Fill all but one page of the pipe's 64 KiB capacity (pipe(7)), so that the queue does not fit in the
         // remaining space.
         stalled.write_all(&[0; 60 * 1024]).unwrap();
-        let mut recorder = Recorder::to(stalled, Path::new("recording")).unwrap();
+        let mut recorder = Recorder::to_writer(stalled, Path::new("recording")).unwrap();
         // Write more entries than the pipe and the queue can hold.
-        let why = (0..100_000).find_map(|i| recorder.note(Entry::Told(Time(i), Input::Tick)).err()).unwrap();
+        let why =
+            (0..100_000).find_map(|i| recorder.record(Entry::Input(Time(i), Input::Tick)).err()).unwrap();
         assert!(why.contains("too slow"), "{why}");
-        assert_eq!(recorder.note(Entry::Told(Time(0), Input::Tick)), Ok(()), "told once");
+        assert_eq!(recorder.record(Entry::Input(Time(0), Input::Tick)), Ok(()), "told once");
         assert!(!recorder.finish(Duration::from_millis(1)), "still at it");
         drop(reader);
         assert!(recorder.finish(Duration::from_secs(10)));
@@ -242,16 +247,12 @@ mod tests {
     #[test]
     fn damaged_recordings_do_not_panic() {
         let mut recording = Vec::new();
-        let told = Entry::Told(Time(8), Input::Unauthenticated { host: "b".into() });
+        let told = Entry::Input(Time(8), Input::Unauthenticated { host: "b".into() });
         for entry in [Entry::Header(Box::new(header())), told] {
             write(&mut recording, &entry, true).unwrap();
         }
-        damage::hand(
-            "recordings",
-            &Samples::of([recording]),
-            |mut bytes| {
-                while let Ok(Some(_)) = next(&mut bytes) {}
-            },
-        );
+        fuzz::fuzz_bytes("recordings", &Samples::new([recording]), |mut bytes| {
+            while let Ok(Some(_)) = next(&mut bytes) {}
+        });
     }
 }

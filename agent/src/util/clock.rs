@@ -71,7 +71,7 @@ pub fn unix_ns() -> u64 {
 }
 
 /// Returns the CPU time that the calling thread has used so far.
-pub fn worked() -> Duration {
+pub fn thread_cpu_time() -> Duration {
     Duration::from_nanos(nanoseconds(ClockId::CLOCK_THREAD_CPUTIME_ID))
 }
 

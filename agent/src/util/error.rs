@@ -27,7 +27,7 @@ pub enum Failure {
     Failed(String),
     /// The operation failed, and the reason was already printed to standard output (exit code 1).
     #[error("see standard output")]
-    Told,
+    AlreadyReported,
     /// Invalid usage or configuration (exit code 2).
     #[error("{0}")]
     Usage(String),
@@ -42,17 +42,17 @@ pub enum Failure {
 impl Failure {
     pub fn code(&self) -> u8 {
         match self {
-            Failure::Failed(_) | Failure::Told => 1,
+            Failure::Failed(_) | Failure::AlreadyReported => 1,
             Failure::Usage(_) | Failure::File(_) => 2,
             Failure::NoAgent(_) => 3,
         }
     }
 
     /// Returns the message to print to standard error, if any.
-    pub fn line(&self) -> Option<String> {
+    pub fn message(&self) -> Option<String> {
         // File errors get no prefix, because editors and scripts expect the line to start with the file name.
         let name = if matches!(self, Failure::File(_)) { "" } else { "onemac: " };
-        (!matches!(self, Failure::Told)).then(|| format!("{name}{self}"))
+        (!matches!(self, Failure::AlreadyReported)).then(|| format!("{name}{self}"))
     }
 
     pub fn failed(what: impl Display) -> Self {

@@ -15,22 +15,23 @@ use crate::observe::warnings::Warnings;
 pub fn lock(warnings: &Warnings) {
     let on_fault = MlockAllFlags::MCL_FUTURE | MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
     let lock = |flags| mlockall(flags).map_err(|error| format!("mlockall: {error}"));
-    let locked = may_lock().and_then(|()| lock(MlockAllFlags::MCL_CURRENT)).and_then(|()| lock(on_fault));
+    let locked =
+        check_lock_allowed().and_then(|()| lock(MlockAllFlags::MCL_CURRENT)).and_then(|()| lock(on_fault));
     warnings.set_fault(&MEMORY_NOT_LOCKED, locked.err().map(|error| LocalFault::MemoryNotLocked { error }));
 }
 
 /// Returns an error if this process is not allowed to lock all of its memory.
-pub fn may_lock() -> Result<(), String> {
+pub fn check_lock_allowed() -> Result<(), String> {
     // With a finite limit, some later allocation would fail, which is worse than a slow page fault.
     let limit = getrlimit(Resource::RLIMIT_MEMLOCK).map_err(|e| e.to_string())?.0;
-    if limit != RLIM_INFINITY && !is_above_limits() {
+    if limit != RLIM_INFINITY && !has_cap_ipc_lock() {
         return Err(format!("the memlock limit is {} KiB", limit / 1024));
     }
     Ok(())
 }
 
 /// Whether this process has CAP_IPC_LOCK.
-fn is_above_limits() -> bool {
+fn has_cap_ipc_lock() -> bool {
     const CAP_IPC_LOCK: u64 = 1 << 14;
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));

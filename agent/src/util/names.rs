@@ -1,25 +1,25 @@
 //! Formats and sorts lists of names for display.
 
 /// Maximum number of names to show in full. Longer lists are abbreviated.
-pub const NAMES: usize = 4;
+pub const MAX_NAMES: usize = 4;
 
 /// Joins names with commas. A long list is shortened to the first few names and a count of the rest.
-pub fn some(names: &[impl AsRef<str>]) -> String {
+pub fn join_abbreviated(names: &[impl AsRef<str>]) -> String {
     let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
     match names.len() {
-        0..=NAMES => names.join(", "),
-        many => format!("{} and {} others", names[..NAMES - 1].join(", "), many + 1 - NAMES),
+        0..=MAX_NAMES => names.join(", "),
+        many => format!("{} and {} others", names[..MAX_NAMES - 1].join(", "), many + 1 - MAX_NAMES),
     }
 }
 
 /// Returns a count with its noun, such as "1 slice" or "2 slices".
-pub fn counted(count: impl Into<u64>, noun: &str) -> String {
+pub fn pluralize(count: impl Into<u64>, noun: &str) -> String {
     let count = count.into();
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Returns a key for natural sort order, in which numbers within a name are compared by value.
-pub fn natural(name: &str) -> Vec<(u64, String)> {
+pub fn natural_sort_key(name: &str) -> Vec<(u64, String)> {
     let mut parts = vec![(0_u64, String::new())];
     for letter in name.chars() {
         // Each part is a number followed by some text, which may be empty.
@@ -36,7 +36,7 @@ pub fn natural(name: &str) -> Vec<(u64, String)> {
 }
 
 /// Wraps words into lines of at most `width` characters, indenting every line except the first.
-pub fn folded<'a>(mut words: impl Iterator<Item = &'a str>, width: usize, indent: usize) -> Vec<String> {
+pub fn wrap_words<'a>(mut words: impl Iterator<Item = &'a str>, width: usize, indent: usize) -> Vec<String> {
     let (mut rows, mut row) = (Vec::new(), words.next().unwrap_or_default().to_owned());
     for word in words {
         if row.chars().count() + word.chars().count() >= width {
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn sorts_names_in_natural_order() {
         let mut names = ["h10", "web-2", "h2", "h2b", "h02a", "a", "web-10", "1a", "h1", "web"];
-        names.sort_by_key(|name| natural(name));
+        names.sort_by_key(|name| natural_sort_key(name));
         assert_eq!(names, ["a", "h1", "h2", "h02a", "h2b", "h10", "web", "web-2", "web-10", "1a"]);
     }
 }

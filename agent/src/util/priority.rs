@@ -23,7 +23,7 @@ pub fn raise() -> std::io::Result<()> {
 
 /// Raises this thread's priority above the other threads of all agents. The lease renewal thread has little work, and
 /// must not wait behind a thread that has a lot to read.
-pub fn go_first() {
+pub fn raise_above_other_threads() {
     // This fails if the agent was also denied real-time priority.
     let _ = schedule(PRIORITY + 1);
 }

@@ -22,7 +22,7 @@ pub(super) fn load(bytes: RawField, register: u32) -> Bytecode {
 
 /// Returns the register that follows a value loaded into a 16-byte register. As in nft, the 16-byte register number is
 /// used if the position is aligned to one.
-pub(super) fn behind(register: u32, bytes: RawField) -> u32 {
+pub(super) fn next_register(register: u32, bytes: RawField) -> u32 {
     let words = bytes.len.div_ceil(4);
     if words.is_multiple_of(4) { register + words / 4 } else { REG_WORDS + (register - REG) * 4 + words }
 }
@@ -76,7 +76,7 @@ pub(super) fn lookup(set: &str) -> Bytecode {
 }
 
 /// Applies a dynamic set operation, using the loaded value as the key.
-pub(super) fn remember(op: i32, set: &str) -> Bytecode {
+pub(super) fn dynset(op: i32, set: &str) -> Bytecode {
     Bytecode {
         name: c"dynset",
         attributes: vec![
@@ -88,7 +88,7 @@ pub(super) fn remember(op: i32, set: &str) -> Bytecode {
 }
 
 /// Adds the loaded value to a map with `number` as its data, or removes it. The kernel requires the data in both cases.
-pub(super) fn keep(op: i32, map: &str, number: u32, time: Option<Duration>) -> [Bytecode; 2] {
+pub(super) fn dynset_with_data(op: i32, map: &str, number: u32, time: Option<Duration>) -> [Bytecode; 2] {
     let data = Bytecode {
         name: c"immediate",
         attributes: vec![
@@ -96,7 +96,7 @@ pub(super) fn keep(op: i32, map: &str, number: u32, time: Option<Duration>) -> [
             (sys::NFTNL_EXPR_IMM_DATA, Bytes(number.to_ne_bytes().to_vec())),
         ],
     };
-    let mut code = remember(op, map);
+    let mut code = dynset(op, map);
     code.attributes.push((sys::NFTNL_EXPR_DYNSET_SREG_DATA, U32(REG_DATA)));
     let time = time.map(|time| (sys::NFTNL_EXPR_DYNSET_TIMEOUT, U64(time.as_millis() as u64)));
     code.attributes.extend(time);
@@ -190,7 +190,7 @@ pub(super) fn fragment_header_present() -> Bytecode {
 }
 
 /// Loads 1 if the route to the packet's source uses the interface that the packet arrived on, and 0 otherwise.
-pub(super) fn routed_back() -> Bytecode {
+pub(super) fn reverse_path_check() -> Bytecode {
     Bytecode {
         name: c"fib",
         attributes: vec![

@@ -32,7 +32,7 @@ impl KeyType {
             Self::Ipv4 => TYPE_IPADDR,
             Self::Ipv6 => TYPE_IP6ADDR,
             Self::Time => TYPE_TIME,
-            Self::Device => TYPE_IFINDEX,
+            Self::InterfaceIndex => TYPE_IFINDEX,
             Self::Mac => TYPE_ETHERADDR,
             Self::Mark => TYPE_MARK,
             Self::Priority => TYPE_CLASSID,
@@ -50,7 +50,7 @@ impl KeyType {
     /// Length of a key in bytes.
     pub(crate) fn len(self) -> u32 {
         match self {
-            Self::Ipv4 | Self::Device | Self::Mark | Self::Priority | Self::Slice { .. } => 4,
+            Self::Ipv4 | Self::InterfaceIndex | Self::Mark | Self::Priority | Self::Slice { .. } => 4,
             Self::Ipv6 => 16,
             Self::Mac => 6,
             Self::IcmpType | Self::Icmpv6Type | Self::Protocol => 1,
@@ -67,7 +67,7 @@ impl Set {
     pub(crate) fn flags(&self) -> u32 {
         let timeout = if self.timeout == Timeout::Never { 0 } else { libc::NFT_SET_TIMEOUT };
         let map = if self.data.is_some() { libc::NFT_SET_MAP } else { 0 };
-        let dynamic = if self.filled == Filled::ByCommits { 0 } else { libc::NFT_SET_EVAL };
+        let dynamic = if self.filled == ElementSource::ByCommits { 0 } else { libc::NFT_SET_EVAL };
         (timeout | map | dynamic) as u32
     }
 }
@@ -84,11 +84,11 @@ impl DataType {
     }
 }
 
-impl Place {
+impl HookPoint {
     /// Returns the kernel's chain type for this hook.
     pub(crate) fn kind(&self) -> &'static CStr {
         match self {
-            Self::Translation | Self::Masquerading => c"nat",
+            Self::Dnat | Self::Snat => c"nat",
             _ => c"filter",
         }
     }
@@ -98,21 +98,21 @@ impl Hook {
     /// Returns the kernel's hook number. Note that `NF_INET_INGRESS` belongs to a different family.
     pub(crate) fn number(&self) -> u32 {
         match self.place {
-            Place::Ingress(_) => 0,
-            Place::Egress(_) => 1,
-            Place::Input => libc::NF_INET_LOCAL_IN as u32,
-            Place::Prerouting | Place::Translation => libc::NF_INET_PRE_ROUTING as u32,
-            Place::Postrouting | Place::Masquerading => libc::NF_INET_POST_ROUTING as u32,
-            Place::Output => libc::NF_INET_LOCAL_OUT as u32,
-            Place::ArpInput => NF_ARP_IN,
-            Place::ArpOutput => NF_ARP_OUT,
+            HookPoint::Ingress(_) => 0,
+            HookPoint::Egress(_) => 1,
+            HookPoint::Input => libc::NF_INET_LOCAL_IN as u32,
+            HookPoint::Prerouting | HookPoint::Dnat => libc::NF_INET_PRE_ROUTING as u32,
+            HookPoint::Postrouting | HookPoint::Snat => libc::NF_INET_POST_ROUTING as u32,
+            HookPoint::Output => libc::NF_INET_LOCAL_OUT as u32,
+            HookPoint::ArpInput => NF_ARP_IN,
+            HookPoint::ArpOutput => NF_ARP_OUT,
         }
     }
 
     /// Returns the interface of a netdev hook.
-    pub(crate) fn device(&self) -> Option<&str> {
+    pub(crate) fn interface(&self) -> Option<&str> {
         match &self.place {
-            Place::Ingress(device) | Place::Egress(device) => Some(device),
+            HookPoint::Ingress(device) | HookPoint::Egress(device) => Some(device),
             _ => None,
         }
     }

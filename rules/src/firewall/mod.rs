@@ -16,7 +16,7 @@ use self::step::{Match, Step, Verdict};
 
 /// The outcome of evaluating the firewall rules for a packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum Outcome {
     /// No rule drops it.
     Passes,
     /// A base chain drops it, regardless of any unknown conditions.
@@ -105,7 +105,7 @@ const NUMBERS_MAX: usize = 4096;
 
 impl Firewall {
     /// Returns the base chains of this kind that apply to a packet, in no particular order.
-    fn bases(&self, packet: &Packet, kind: Kind) -> Vec<(Base, &Table, &String)> {
+    fn base_chains(&self, packet: &Packet, kind: Kind) -> Vec<(Base, &Table, &String)> {
         let sees = |table: &&Table| table.sees[usize::from(packet.to.is_ipv6())];
         let chains = |table| {
             let Table { chains, .. }: &Table = table;
@@ -116,7 +116,7 @@ impl Firewall {
 
     /// Whether a rule might redirect a packet addressed to this host, assuming that conntrack tracks it.
     pub fn translates(&self, packet: &Packet) -> bool {
-        let bases = self.bases(packet, Kind::Translating);
+        let bases = self.base_chains(packet, Kind::Translating);
         bases.iter().any(|(_, table, name)| table.walk(name, packet, DEPTH).translates)
     }
 
@@ -130,18 +130,18 @@ impl Firewall {
     }
 
     /// Evaluates the rules for a packet addressed to this host, or for its reply.
-    pub fn fate(&self, packet: &Packet) -> Fate {
-        let kind = if packet.is_answer { Kind::Outgoing } else { Kind::Incoming };
-        let mut bases = self.bases(packet, kind);
+    pub fn evaluate(&self, packet: &Packet) -> Outcome {
+        let kind = if packet.is_reply { Kind::Outgoing } else { Kind::Incoming };
+        let mut bases = self.base_chains(packet, kind);
         bases.sort_by_key(|(base, ..)| base.order);
-        let mut fate = Fate::Passes;
+        let mut fate = Outcome::Passes;
         for (Base { drops, .. }, table, name) in bases {
             let exits = table.walk(name, packet, DEPTH);
             let passes = exits.accepts || exits.falls && !drops;
             let dropped = exits.drops || exits.falls && drops;
             match (passes, dropped) {
-                (false, true) => return Fate::Dropped { by: format!("{} {name}", table.name) },
-                (true, true) => fate = Fate::Unknown,
+                (false, true) => return Outcome::Dropped { by: format!("{} {name}", table.name) },
+                (true, true) => fate = Outcome::Unknown,
                 _ => {}
             }
         }
@@ -175,7 +175,7 @@ impl Table {
             return Exits { accepts: true, drops: true, translates: false, falls: true };
         };
         for rule in &chain.rules {
-            let (matches, verdict) = self.judge(rule, packet);
+            let (matches, verdict) = self.evaluate_rule(rule, packet);
             let Some(verdict) = verdict.filter(|_| matches != Match::No) else { continue };
             let mut ends = true;
             match verdict {

@@ -10,9 +10,9 @@ use crate::model::Protocol;
 #[derive(Clone, Debug)]
 pub struct Packet {
     /// Whether this is the reply. The other fields always describe the original packet.
-    pub is_answer: bool,
+    pub is_reply: bool,
     /// The index and name of the interface on which the packet arrives and its reply leaves.
-    pub device: (u32, String),
+    pub interface: (u32, String),
     /// The source address, or `None` for any source, in which case conditions on the source are unknown.
     pub from: Option<IpAddr>,
     /// The destination, which is one of this host's addresses or a VIP.
@@ -64,14 +64,14 @@ impl Packet {
                 (offset..offset + len).map(|at| header.get(at as usize).copied().flatten()).collect()
             }
             Field::ConntrackState => {
-                let state = match (self.tracked, self.is_answer) {
+                let state = match (self.tracked, self.is_reply) {
                     (false, _) => UNTRACKED,
                     (true, false) => NEW,
                     (true, true) => ESTABLISHED,
                 };
                 known(&state.to_ne_bytes())
             }
-            Field::ConntrackStatus if self.is_answer => vec![None; 4],
+            Field::ConntrackStatus if self.is_reply => vec![None; 4],
             // The first packet of a connection is not yet translated, expected or replied to. On little-endian
             // machines, those bits are in the first byte.
             Field::ConntrackStatus if cfg!(target_endian = "little") => vec![Some(0), None, None, None],
@@ -82,18 +82,19 @@ impl Packet {
     fn meta(&self, key: i32) -> Option<Vec<u8>> {
         let v6 = self.to.is_ipv6();
         // If a packet has no such interface, the kernel reports index 0 and an empty name.
-        let device = |is_this: bool| if is_this { (self.device.0, self.device.1.as_str()) } else { (0, "") };
+        let device =
+            |is_this: bool| if is_this { (self.interface.0, self.interface.1.as_str()) } else { (0, "") };
         let name = |is_this| {
             let mut name = device(is_this).1.as_bytes().to_vec();
             name.resize(16, 0);
             name
         };
         Some(match key {
-            libc::NFT_META_IIF => device(!self.is_answer).0.to_ne_bytes().to_vec(),
-            libc::NFT_META_OIF => device(self.is_answer).0.to_ne_bytes().to_vec(),
-            libc::NFT_META_IIFNAME => name(!self.is_answer),
-            libc::NFT_META_OIFNAME => name(self.is_answer),
-            libc::NFT_META_IIFTYPE if !self.is_answer => ETHERNET.to_ne_bytes().to_vec(),
+            libc::NFT_META_IIF => device(!self.is_reply).0.to_ne_bytes().to_vec(),
+            libc::NFT_META_OIF => device(self.is_reply).0.to_ne_bytes().to_vec(),
+            libc::NFT_META_IIFNAME => name(!self.is_reply),
+            libc::NFT_META_OIFNAME => name(self.is_reply),
+            libc::NFT_META_IIFTYPE if !self.is_reply => ETHERNET.to_ne_bytes().to_vec(),
             libc::NFT_META_PROTOCOL => (if v6 { 0x86dd_u16 } else { 0x0800 }).to_be_bytes().to_vec(),
             libc::NFT_META_NFPROTO => vec![if v6 { 10 } else { 2 }],
             libc::NFT_META_L4PROTO => vec![self.protocol.number()],
@@ -115,12 +116,12 @@ impl Packet {
         let (protocol, addresses) = if self.to.is_ipv4() { (9, 12) } else { (6, 8) };
         let mut header = vec![None; addresses];
         header[protocol] = Some(self.protocol.number());
-        if self.is_answer { [header, to, from].concat() } else { [header, from, to].concat() }
+        if self.is_reply { [header, to, from].concat() } else { [header, from, to].concat() }
     }
 
     /// Returns the source and destination ports, where known. Some rules accept clients based on their source port.
     pub(super) fn ports(&self) -> [Option<u16>; 2] {
-        if self.is_answer { [Some(self.port), Some(CLIENT)] } else { [None, Some(self.port)] }
+        if self.is_reply { [Some(self.port), Some(CLIENT)] } else { [None, Some(self.port)] }
     }
 
     fn transport_header(&self) -> Vec<Byte> {
@@ -128,7 +129,7 @@ impl Packet {
         let mut header = self.ports().map(port).concat();
         if self.protocol == Protocol::Tcp {
             header.resize(13, None);
-            header.push(Some(if self.is_answer { SYN | ACK } else { SYN }));
+            header.push(Some(if self.is_reply { SYN | ACK } else { SYN }));
         }
         header
     }
@@ -142,7 +143,7 @@ impl Registers {
         Registers([None; 64])
     }
 
-    pub fn forget(&mut self) {
+    pub fn clear(&mut self) {
         *self = Self::new();
     }
 

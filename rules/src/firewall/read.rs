@@ -10,9 +10,9 @@ use super::{
     step::{Step, Verdict},
 };
 use crate::{
-    model::{Family, is_agents_table},
+    model::{Family, is_agent_table},
     netlink::{
-        Error, Home, Netfilter, Socket,
+        Error, Netfilter, Socket, TableId,
         read::{self, bytes, text},
     },
 };
@@ -32,7 +32,7 @@ impl Netfilter {
     /// Reads the rules that other software has installed for incoming packets and their replies. Requires
     /// CAP_NET_ADMIN.
     pub fn firewall(&mut self) -> Result<Firewall, Error> {
-        self.steadily(firewall).map(|(found, _)| found)
+        self.read_consistent(firewall).map(|(found, _)| found)
     }
 }
 
@@ -41,8 +41,8 @@ fn firewall(socket: &mut Socket) -> Result<Firewall, Error> {
     for (family, sees) in
         [(Family::Inet, [true, true]), (Family::Ip, [true, false]), (Family::Ip6, [false, true])]
     {
-        for name in read::tables(socket, family)?.iter().filter(|name| !is_agents_table(name)) {
-            let home = Home { family, table: name };
+        for name in read::tables(socket, family)?.iter().filter(|name| !is_agent_table(name)) {
+            let home = TableId { family, table: name };
             let chains = read::chains(socket, home)?;
             let mut table = Table { name: home.to_string(), sees, ..Table::default() };
             for chain in chains {
@@ -65,7 +65,7 @@ fn firewall(socket: &mut Socket) -> Result<Firewall, Error> {
 
 fn read_rules(
     socket: &mut Socket,
-    home: Home<'_>,
+    home: TableId<'_>,
     chains: &mut BTreeMap<String, Chain>,
 ) -> Result<(), Error> {
     read::each_rule(socket, home, None, &mut |rule, expressions| {
@@ -144,7 +144,7 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
                     true => string(sys::NFTNL_EXPR_IMM_CHAIN),
                     false => String::new(),
                 };
-                Step::Decide(Verdict::of(number(sys::NFTNL_EXPR_IMM_VERDICT) as i32, chain))
+                Step::Decide(Verdict::from_code(number(sys::NFTNL_EXPR_IMM_VERDICT) as i32, chain))
             }
             "reject" => Step::Decide(Verdict::Drop),
             "nat" | "redir" => Step::Decide(Verdict::Translate),
@@ -163,7 +163,7 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
 }
 
 /// Reads the sets that the table's rules refer to.
-fn read_sets(socket: &mut Socket, home: Home<'_>, table: &mut Table) -> Result<(), Error> {
+fn read_sets(socket: &mut Socket, home: TableId<'_>, table: &mut Table) -> Result<(), Error> {
     let steps = table.chains.values().flat_map(|chain| &chain.rules).flatten();
     let asked: Vec<&String> =
         steps.filter_map(|step| if let Step::Lookup { set, .. } = step { Some(set) } else { None }).collect();
@@ -197,7 +197,7 @@ unsafe fn element(element: *mut sys::nftnl_set_elem) -> Element {
                 true => text(sys::nftnl_set_elem_get_str(element, sys::NFTNL_SET_ELEM_CHAIN as u16)),
                 false => String::new(),
             };
-            Verdict::of(number(sys::NFTNL_SET_ELEM_VERDICT) as i32, chain)
+            Verdict::from_code(number(sys::NFTNL_SET_ELEM_VERDICT) as i32, chain)
         });
         Element { key, ends, spans: is_set(sys::NFTNL_SET_ELEM_KEY_END), verdict }
     }

@@ -85,7 +85,7 @@ impl Match {
 
 impl Verdict {
     /// Converts a netlink verdict code.
-    pub fn of(number: i32, chain: String) -> Self {
+    pub fn from_code(number: i32, chain: String) -> Self {
         match number {
             libc::NF_ACCEPT => Verdict::Accept,
             libc::NF_DROP => Verdict::Drop,
@@ -100,7 +100,7 @@ impl Verdict {
 
 impl Table {
     /// Evaluates a rule, and returns whether it matches and its verdict.
-    pub(super) fn judge(&self, rule: &[Step], packet: &Packet) -> (Match, Option<Verdict>) {
+    pub(super) fn evaluate_rule(&self, rule: &[Step], packet: &Packet) -> (Match, Option<Verdict>) {
         let mut registers = Registers::new();
         let mut all = Match::Yes;
         let mut verdict = None;
@@ -146,7 +146,7 @@ impl Table {
                 Step::Extension(name, parameters) => extension(name, parameters, packet),
                 Step::Neutral => Match::Yes,
                 Step::Unknown => {
-                    registers.forget();
+                    registers.clear();
                     Match::Maybe
                 }
             };
@@ -268,7 +268,7 @@ fn conntrack(number: &impl Fn(usize) -> Option<u16>, packet: &Packet) -> Option<
     if asked & !ALIAS != STATE {
         return None;
     }
-    let state = match (packet.tracked, packet.is_answer) {
+    let state = match (packet.tracked, packet.is_reply) {
         (false, _) => UNTRACKED,
         (true, false) => NEW,
         (true, true) => ESTABLISHED,

@@ -19,7 +19,7 @@ pub use self::rule::*;
 pub const TABLE: &str = "onemac";
 
 /// Whether a table of this name belongs to any agent.
-pub fn is_agents_table(name: &str) -> bool {
+pub fn is_agent_table(name: &str) -> bool {
     name.split('-').next() == Some(TABLE)
 }
 
@@ -47,7 +47,7 @@ impl fmt::Display for MacAddr {
 impl MacAddr {
     /// Whether this is a multicast or broadcast address. Such an address is never assigned to an interface or used as a
     /// source.
-    pub fn is_group(self) -> bool {
+    pub fn is_multicast(self) -> bool {
         self.0[0] & 1 != 0
     }
 }
@@ -109,7 +109,7 @@ pub struct Set {
     /// The data type of a map, in which every element has data, or `None` for a plain set.
     pub data: Option<DataType>,
     /// How elements are added to the set.
-    pub filled: Filled,
+    pub filled: ElementSource,
     /// A one-line comment shown by `nft list ruleset`, at most 127 bytes.
     pub comment: String,
     /// The purpose of the set, printed as a comment above it in the text output.
@@ -120,7 +120,7 @@ pub struct Set {
 
 /// How elements are added to a set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Filled {
+pub enum ElementSource {
     /// Elements are added by transactions.
     ByCommits,
     /// Elements are added by rules as packets pass. They are neither compared nor removed.
@@ -161,7 +161,7 @@ pub enum KeyType {
     /// `typeof meta time`: wall-clock time, nanoseconds since 1970.
     Time,
     /// `type iface_index`
-    Device,
+    InterfaceIndex,
     /// `type ether_addr`
     Mac,
     /// `type mark`
@@ -254,7 +254,7 @@ pub enum Key {
     /// Wall-clock time, nanoseconds since 1970, a multiple of 512.
     UnixNs(u64),
     /// An interface index.
-    DeviceIndex(u32),
+    InterfaceIndex(u32),
     /// An Ethernet address.
     Mac(MacAddr),
     /// A slice number.
@@ -295,14 +295,14 @@ pub struct Chain {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hook {
     /// The hook point, including the interface for netdev hooks.
-    pub place: Place,
+    pub place: HookPoint,
     /// Priority among the chains on the same hook. Lower values run first.
     pub priority: i32,
 }
 
 /// The hooks that we use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum HookPoint {
     /// netdev: frames received on the named interface.
     Ingress(String),
     /// netdev: frames about to be sent on the named interface. Requires kernel 5.16.
@@ -316,9 +316,9 @@ pub enum Place {
     /// inet: locally generated packets.
     Output,
     /// inet: the first packet of each incoming connection, where destination NAT can be applied.
-    Translation,
+    Dnat,
     /// inet: the first packet of each connection just before it leaves, where source NAT can be applied.
-    Masquerading,
+    Snat,
     /// arp: incoming packets.
     ArpInput,
     /// arp: locally generated packets.

@@ -34,9 +34,9 @@ pub enum Statement {
     Update(String, Expr),
     /// `update @map { expr : number }`: maps the value to the number and resets its timeout. Evaluation continues
     /// unless the map is full. An existing element keeps its number. If no timeout is given, the map's default applies.
-    Keep(String, Expr, u32, Option<Duration>),
+    UpdateMap(String, Expr, u32, Option<Duration>),
     /// `delete @map { expr : number }`: removes the value from the map. Evaluation always continues.
-    Forget(String, Expr, u32),
+    DeleteFromMap(String, Expr, u32),
     /// `field set address`: writes into the packet.
     SetMac(Field, MacAddr),
     /// `@base,offset,length set bytes`: writes a field that nft has no name for. No checksum is updated.
@@ -45,7 +45,7 @@ pub enum Statement {
     /// only if the lookup succeeds.
     SetMacFrom(Field, Expr, String),
     /// `meta pkttype set host`: treats the frame as if it had been sent to this host's own address.
-    SetSentToHost,
+    SetPacketTypeHost,
     /// `meta mark set number`.
     SetMark(u32),
     /// `meta priority set number`.
@@ -53,25 +53,25 @@ pub enum Statement {
     /// `meta mark set expr`. Evaluation continues only if the value can be loaded.
     SetMarkFrom(Expr),
     /// `meta mark set expr map @map`. Evaluation continues only if the map contains the value.
-    SetMarkBy(Expr, String),
+    SetMarkFromMap(Expr, String),
     /// `tcp flags syn / fin,syn,rst,ack`: matches TCP segments that open a new connection.
-    TcpOpening,
+    TcpSyn,
     /// `tcp flags fin,rst`: matches TCP segments that close a connection, or one direction of it.
-    TcpClosing,
+    TcpFinOrRst,
     /// `tcp flags != syn / fin,syn,rst,ack`: matches TCP segments that do not open a new connection. Beware of
     /// non-initial fragments, in which the kernel reads an arbitrary byte as the flags.
-    NoTcpOpening,
+    TcpNotSyn,
     /// `ct state established,related`: matches packets of a connection that conntrack already knows.
-    Known,
+    CtEstablished,
     /// `ct status assured`: matches packets of a connection whose handshake is complete, including the packet that
     /// completes it.
     Assured,
     /// `ct direction reply`: matches packets from the side that did not open the connection.
-    Answering,
+    CtReply,
     /// `ct label set 110`: marks the connection as one that a local process opened to this same host.
-    BeginHere,
+    SetLocalOrigin,
     /// `ct label 110`: matches packets of a connection that a local process opened to this same host.
-    BegunHere,
+    HasLocalOrigin,
     /// `ct status dnat`: matches packets of a connection whose destination was translated.
     Translated,
     /// `dnat to address` or `address:port`: rewrites the destination of the connection's packets. Terminates the rule.
@@ -85,7 +85,7 @@ pub enum Statement {
     /// `notrack`: conntrack ignores the packet.
     NoTrack,
     /// `fwd to iif`: sends the frame as is through the interface that it arrived on. Terminates the rule.
-    ForwardBack,
+    ForwardToIngress,
     /// `fwd to index`: sends the frame out through the interface with this index. Terminates the rule.
     ///
     /// The index is written as a number generator with a single value. nft would list a plain index as the interface's
@@ -93,7 +93,7 @@ pub enum Statement {
     /// not exist yet.
     ForwardTo(u32),
     /// `dup to iif`: sends a copy of the frame as is through the interface that it arrived on. Evaluation continues.
-    CopyBack,
+    DuplicateToIngress,
     /// `limit rate number/second burst number packets`: matches up to this many packets per second.
     Limit(u32),
     /// Counts packets and bytes.
@@ -132,18 +132,18 @@ pub enum Expr {
     /// `meta l4proto . th dport`: the protocol and destination port.
     ProtocolPort,
     /// `meta l4proto . th sport`: the protocol and source port.
-    ProtocolFromPort,
+    ProtocolSourcePort,
     /// `jhash of mod modulus seed seed`: `(jhash(bytes, seed) * modulus) >> 32`.
     Jhash {
         /// The input to the hash, in network byte order.
-        of: Hashed,
+        of: HashInput,
         /// Upper limit of the result, exclusive.
         modulus: u32,
         /// Initial value of the hash.
         seed: u32,
     },
     /// `iif`: the index of the interface that the packet arrived on.
-    InputDevice,
+    InputInterface,
     /// `iifname`: the name of the interface that the packet arrived on.
     InputName,
     /// `oifname`: the name of the interface through which the packet is routed.
@@ -152,7 +152,7 @@ pub enum Expr {
     /// software.
     Priority,
     /// `fib saddr . iif oif`: whether the route to the packet's source uses the interface that the packet arrived on.
-    RoutedBack,
+    ReversePath,
     /// `meta l4proto`: the protocol after IPv6's extension headers.
     L4Proto,
     /// `meta pkttype`: whether the frame was addressed to this host, to broadcast, to a multicast group or to another
@@ -221,7 +221,7 @@ impl From<RawField> for Part {
 
 /// The input to a hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hashed {
+pub enum HashInput {
     /// One field.
     One(Part),
     /// `bytes & 255.255.255.0`: an IPv4 address with its last byte zeroed.

@@ -5,8 +5,8 @@ use std::fmt;
 use super::{
     Difference, Error,
     keys::{self, raw_key},
-    object::{self, Home, POLICY_ACCEPT},
-    read::{Found, FoundChain, FoundElement, FoundRule, FoundSet},
+    object::{self, POLICY_ACCEPT, TableId},
+    read::{FoundChain, FoundElement, FoundRule, FoundSet, FoundTable},
 };
 use crate::model::*;
 
@@ -20,14 +20,14 @@ struct Comparison {
 }
 
 /// Returns the difference for one of our tables that exists but should not.
-pub(super) fn superfluous(home: Home<'_>) -> Difference {
+pub(super) fn unexpected_table(home: TableId<'_>) -> Difference {
     let table = format!("table {home}");
     Difference { place: table.clone(), wanted: None, found: Some(table) }
 }
 
 /// Returns all differences between the desired table and the one found in the kernel.
-pub(super) fn table(wanted: &Table, found: Option<&Found>) -> Result<Vec<Difference>, Error> {
-    let place = format!("table {}", Home::from(wanted));
+pub(super) fn table(wanted: &Table, found: Option<&FoundTable>) -> Result<Vec<Difference>, Error> {
+    let place = format!("table {}", TableId::from(wanted));
     let mut comparison = Comparison { family: wanted.family, place: place.clone(), differences: Vec::new() };
     match found {
         None => comparison.add("", Some(place), None),
@@ -60,7 +60,7 @@ impl Comparison {
         }
     }
 
-    fn sets(&mut self, wanted: &Table, found: &Found) -> Result<(), Error> {
+    fn sets(&mut self, wanted: &Table, found: &FoundTable) -> Result<(), Error> {
         for set in &wanted.sets {
             let place = format!("set {}", set.name);
             match found.sets.iter().find(|f| f.name == set.name) {
@@ -90,7 +90,7 @@ impl Comparison {
         let declaration = format!("{} {}", wanted.declaration(), wanted.comment);
         self.userdata(place, &declaration, &wanted.userdata(), &found.userdata);
 
-        if wanted.filled != Filled::ByCommits {
+        if wanted.filled != ElementSource::ByCommits {
             return Ok(());
         }
         let mut surplus = found.elements.clone();
@@ -99,7 +99,7 @@ impl Comparison {
         for element in &wanted.elements {
             let key = raw_key(&element.key, wanted.key);
             match surplus.remove(&key) {
-                Some(found) if is_same(element.data.as_ref(), &found) => {}
+                Some(found) if has_same_data(element.data.as_ref(), &found) => {}
                 Some(found) => {
                     changed_from.push(element.to_nft());
                     changed_to.push(element.key.to_nft() + &show_data(&found));
@@ -110,23 +110,23 @@ impl Comparison {
             }
         }
         if !changed_from.is_empty() {
-            let elements = |changed: &[String]| Some(format!("elements {}", some_of(changed)));
+            let elements = |changed: &[String]| Some(format!("elements {}", format_truncated(changed)));
             self.add(place, elements(&changed_from), elements(&changed_to));
         }
         if !missing.is_empty() {
-            self.add(place, Some(format!("elements {}", some_of(&missing))), None);
+            self.add(place, Some(format!("elements {}", format_truncated(&missing))), None);
         }
         if !surplus.is_empty() {
             let surplus: Vec<String> = surplus
                 .iter()
                 .map(|(key, element)| show_key(wanted.key, key) + &show_data(element))
                 .collect();
-            self.add(place, None, Some(format!("elements {}", some_of(&surplus))));
+            self.add(place, None, Some(format!("elements {}", format_truncated(&surplus))));
         }
         Ok(())
     }
 
-    fn chains(&mut self, wanted: &Table, found: &Found) -> Result<(), Error> {
+    fn chains(&mut self, wanted: &Table, found: &FoundTable) -> Result<(), Error> {
         for chain in &wanted.chains {
             let place = format!("chain {}", chain.name);
             match found.chains.iter().find(|f| f.name == chain.name) {
@@ -176,7 +176,7 @@ pub(super) fn hook(chain: &Chain) -> String {
             "type {} hook {} device {} priority {} policy {POLICY_ACCEPT}",
             h.place.kind().to_string_lossy(),
             h.number(),
-            h.device().unwrap_or_default(),
+            h.interface().unwrap_or_default(),
             h.priority
         )
     })
@@ -193,7 +193,7 @@ pub(super) fn found_hook(chain: &FoundChain) -> String {
 }
 
 /// Whether a set found in the kernel has the desired declaration. Its elements are ignored.
-pub(super) fn is_declared(wanted: &Set, found: &FoundSet) -> bool {
+pub(super) fn has_same_declaration(wanted: &Set, found: &FoundSet) -> bool {
     let wanted_data = wanted.data.map_or(0, |kind| kind.number_and_len().0);
     wanted.key.number() == found.key_type
         && wanted.key.len() == found.key_len
@@ -248,7 +248,7 @@ fn show_key(kind: KeyType, bytes: &[u8]) -> String {
         KeyType::Ipv6 => bytes.first_chunk::<16>().map(|b| std::net::Ipv6Addr::from(*b).to_string()),
         KeyType::Slice { .. } => number32().map(|n| n.to_string()),
         KeyType::Time => number(bytes).map(crate::text::time),
-        KeyType::Device => number32().map(|n| format!("device with index {n}")),
+        KeyType::InterfaceIndex => number32().map(|n| format!("device with index {n}")),
         KeyType::Mac => bytes.first_chunk::<6>().map(|b| MacAddr(*b).to_string()),
         KeyType::Mark | KeyType::Priority => number32().map(|n| format!("{n:#x}")),
         KeyType::IcmpType | KeyType::Icmpv6Type | KeyType::Protocol => bytes.first().map(u8::to_string),
@@ -261,7 +261,7 @@ fn show_key(kind: KeyType, bytes: &[u8]) -> String {
 }
 
 /// Whether an element found in the kernel has the desired data.
-pub(super) fn is_same(wanted: Option<&Data>, found: &FoundElement) -> bool {
+pub(super) fn has_same_data(wanted: Option<&Data>, found: &FoundElement) -> bool {
     let (verdict, data) = match wanted {
         None => (None, None),
         Some(Data::Verdict(v)) => (Some((v.number(), v.chain().unwrap_or_default().to_owned())), None),
@@ -291,7 +291,7 @@ fn show_data(element: &FoundElement) -> String {
     }
 }
 
-fn some_of(names: &[String]) -> String {
+fn format_truncated(names: &[String]) -> String {
     let shown = names[..names.len().min(ELEMENTS_SHOWN)].join(", ");
     match names.len().saturating_sub(ELEMENTS_SHOWN) {
         0 => format!("{{ {shown} }}"),

@@ -30,7 +30,7 @@ pub struct Connection {
     /// Source address and port of replies: those of the VIP, or of the real server if the connection is NATed to one.
     pub server: (IpAddr, u16),
     /// Address and port to which the server sends its replies.
-    pub answered: (IpAddr, u16),
+    pub reply_dst: (IpAddr, u16),
     /// TCP state according to conntrack, or `TcpState::None` for a UDP session.
     pub state: TcpState,
     /// Whether this host has replied.
@@ -43,18 +43,18 @@ pub struct Connection {
 impl Connection {
     /// Returns the connection if its destination is one of `vips`. If conntrack saw a packet from the server first, the
     /// endpoints are swapped so that the client is the originator.
-    fn asking_at(self, vips: &[IpAddr]) -> Option<Self> {
+    fn oriented_to_vip(self, vips: &[IpAddr]) -> Option<Self> {
         if vips.contains(&self.vip) {
             return Some(self);
         }
-        let (vip, port) = self.answered;
+        let (vip, port) = self.reply_dst;
         vips.contains(&vip).then_some(Self {
             client: self.vip,
             client_port: self.port,
             vip,
             port,
             server: (self.client, self.client_port),
-            answered: (self.vip, self.port),
+            reply_dst: (self.vip, self.port),
             ..self
         })
     }
@@ -149,8 +149,9 @@ pub(super) fn connections(
     let nfgenmsg = [libc::AF_UNSPEC as u8, 0, 0, 0];
     socket.dump("list the connections", Object::Conntrack, GET, &nfgenmsg, &mut |payload| {
         let entry = payload.get(NFGENMSG..).and_then(|attributes| connection(attributes, now));
-        let wanted =
-            |connection: Connection| connection.clone().asking_at(vips).or(others.then_some(connection));
+        let wanted = |connection: Connection| {
+            connection.clone().oriented_to_vip(vips).or(others.then_some(connection))
+        };
         found.extend(entry.and_then(wanted));
     })?;
     Ok(found)
@@ -158,7 +159,7 @@ pub(super) fn connections(
 
 /// A real server whose conntrack entries are to be deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lost {
+pub struct FailedServer {
     /// Address of the server.
     pub address: IpAddr,
     /// Port of the server, or `None` if it is the port that the client connected to.
@@ -170,11 +171,15 @@ pub struct Lost {
 
 /// Deletes the conntrack entries that map `vips` to `servers`, so that a server is selected again for each client's
 /// next packet. Returns the number of deleted entries.
-pub(super) fn let_go(socket: &mut Socket, vips: &[IpAddr], servers: &[Lost]) -> Result<usize, Error> {
+pub(super) fn delete_server_entries(
+    socket: &mut Socket,
+    vips: &[IpAddr],
+    servers: &[FailedServer],
+) -> Result<usize, Error> {
     let mut found = Vec::new();
     let nfgenmsg = [libc::AF_UNSPEC as u8, 0, 0, 0];
     socket.dump("list the connections", Object::Conntrack, GET, &nfgenmsg, &mut |payload| {
-        let original = payload.get(NFGENMSG..).and_then(|entry| sent_to(entry, vips, servers));
+        let original = payload.get(NFGENMSG..).and_then(|entry| tuple_to_delete(entry, vips, servers));
         found.extend(payload.first().copied().zip(original));
     })?;
     for (family, original) in &found {
@@ -182,7 +187,7 @@ pub(super) fn let_go(socket: &mut Socket, vips: &[IpAddr], servers: &[Lost]) -> 
         let header = [len.to_ne_bytes(), (CTA_TUPLE_ORIG | NESTED).to_ne_bytes()].concat();
         let message = [&[*family, 0, 0, 0], &header[..], original].concat();
         // It is not an error if the entry has expired in the meantime.
-        socket.tell(
+        socket.send_command(
             "delete the conntrack entry of a real server's client",
             Object::Conntrack,
             DELETE,
@@ -193,12 +198,12 @@ pub(super) fn let_go(socket: &mut Socket, vips: &[IpAddr], servers: &[Lost]) -> 
 }
 
 /// Returns the original-direction tuple of an entry if it maps one of `vips` to one of `servers` and should be deleted.
-fn sent_to(entry: &[u8], vips: &[IpAddr], servers: &[Lost]) -> Option<Vec<u8>> {
+fn tuple_to_delete(entry: &[u8], vips: &[IpAddr], servers: &[FailedServer]) -> Option<Vec<u8>> {
     let (original, reply) = (attribute(entry, CTA_TUPLE_ORIG)?, attribute(entry, CTA_TUPLE_REPLY)?);
     let to_vip = vips.contains(&address(original, CTA_IP_V4_DST, CTA_IP_V6_DST)?);
     let asked = port(original, CTA_PROTO_DST_PORT)?;
     let answers = (address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?, port(reply, CTA_PROTO_SRC_PORT)?);
-    let is_it = |server: &&Lost| answers == (server.address, server.port.unwrap_or(asked));
+    let is_it = |server: &&FailedServer| answers == (server.address, server.port.unwrap_or(asked));
     let server = servers.iter().find(is_it).filter(|_| to_vip)?;
     let status = u32::from_be_bytes(attribute(entry, CTA_STATUS)?.try_into().ok()?);
     let goes = match attribute(attribute(original, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)? {
@@ -233,7 +238,7 @@ fn connection(attributes: &[u8], now: Duration) -> Option<Connection> {
         vip: address(CTA_IP_V4_DST, CTA_IP_V6_DST)?,
         port: port(CTA_PROTO_DST_PORT)?,
         server: (self::address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?, self::port(reply, CTA_PROTO_SRC_PORT)?),
-        answered: (
+        reply_dst: (
             self::address(reply, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
             self::port(reply, CTA_PROTO_DST_PORT)?,
         ),
@@ -279,7 +284,7 @@ fn attribute(mut list: &[u8], kind: u16) -> Option<&[u8]> {
 #[cfg(test)]
 #[cfg(target_endian = "little")]
 mod tests {
-    use onemac_testkit::damage::{self, Samples};
+    use onemac_testkit::fuzz::{self, Samples};
 
     use super::*;
 
@@ -314,7 +319,7 @@ mod tests {
             vip: "192.0.2.53".parse().unwrap(),
             port: 7,
             server: ("192.0.2.53".parse().unwrap(), 7),
-            answered: ("192.0.2.101".parse().unwrap(), 38727),
+            reply_dst: ("192.0.2.101".parse().unwrap(), 38727),
             state: TcpState::Established,
             replied: true,
             age: Some(NOW - START),
@@ -340,11 +345,11 @@ mod tests {
             vip: client,
             port: 4000,
             server: (client, 4000),
-            answered: (vip, 80),
+            reply_dst: (vip, 80),
             ..plain
         };
-        assert_eq!(seen.clone().asking_at(&[server]), None);
-        let turned = seen.asking_at(&[vip]).unwrap();
+        assert_eq!(seen.clone().oriented_to_vip(&[server]), None);
+        let turned = seen.oriented_to_vip(&[vip]).unwrap();
         assert_eq!((turned.client, turned.client_port, turned.vip, turned.port), (client, 4000, vip, 80));
         assert_eq!(turned.server, (server, 8080));
     }
@@ -393,7 +398,7 @@ mod tests {
         let mut entry = bytes(ESTABLISHED4);
         let vip: IpAddr = "192.0.2.53".parse().unwrap();
         let goes = |entry: &[u8], address, all| {
-            sent_to(entry, &[vip], &[Lost { address, port: None, all }]).is_some()
+            tuple_to_delete(entry, &[vip], &[FailedServer { address, port: None, all }]).is_some()
         };
         assert!(!goes(&entry, vip, false) && goes(&entry, vip, true));
         entry[2 * 52 + 4 + 3] &= !(SEEN_REPLY as u8);
@@ -418,11 +423,11 @@ mod tests {
 
     #[test]
     fn corrupt_entries_do_not_panic() {
-        let samples = Samples::of([ESTABLISHED4, TIME_WAIT6].map(bytes));
+        let samples = Samples::new([ESTABLISHED4, TIME_WAIT6].map(bytes));
         let vip = "192.0.2.53".parse().unwrap();
-        damage::hand("entries of conntrack", &samples, |entry| {
-            let _ = connection(entry, NOW).and_then(|connection| connection.asking_at(&[vip]));
-            let _ = sent_to(entry, &[vip], &[Lost { address: vip, port: None, all: true }]);
+        fuzz::fuzz_bytes("entries of conntrack", &samples, |entry| {
+            let _ = connection(entry, NOW).and_then(|connection| connection.oriented_to_vip(&[vip]));
+            let _ = tuple_to_delete(entry, &[vip], &[FailedServer { address: vip, port: None, all: true }]);
         });
     }
 }

@@ -32,13 +32,13 @@ pub enum Error {
     },
     /// The service interface does not exist.
     #[error("there is no interface \"{device}\"; set `interface` of this host to an existing one")]
-    NoDevice {
+    NoInterface {
         /// Name of the interface.
         device: String,
     },
     /// The service interface is down, so lease renewal frames cannot be sent on it.
     #[error("cannot renew the lease: interface \"{device}\" is down; run `ip link set {device} up`")]
-    DeviceDown {
+    InterfaceDown {
         /// Name of the interface.
         device: String,
     },
@@ -87,19 +87,19 @@ pub enum Error {
     #[error(
         "the kernel's replies to \"{what}\" were lost, so the result is unknown; the rules must be verified"
     )]
-    Lost {
+    RepliesLost {
         /// Description of the request.
         what: String,
     },
     /// The kernel did not reply.
     #[error("the kernel did not reply to \"{what}\", so the result is unknown")]
-    NoAnswer {
+    NoReply {
         /// Description of the request.
         what: String,
     },
     /// The kernel's reply could not be parsed.
     #[error("cannot parse the kernel's reply to \"{what}\"; libnftnl may be too old for this kernel")]
-    Unreadable {
+    MalformedReply {
         /// Description of the request.
         what: String,
     },
@@ -108,7 +108,7 @@ pub enum Error {
         "the nftables ruleset changed while it was being read, {attempts} times in a row; find the program \
          that changes it with `nft monitor`"
     )]
-    Unsteady {
+    ConcurrentModification {
         /// Number of attempts.
         attempts: u32,
     },
@@ -118,7 +118,7 @@ pub enum Error {
          tables with the same name (`nft monitor` shows which)",
         first(differences)
     )]
-    NotAsInstalled {
+    VerificationFailed {
         /// All differences.
         differences: Vec<Difference>,
     },
@@ -127,7 +127,7 @@ pub enum Error {
         "cannot change the slices of service \"{service}\", which has no rules installed; the rules must be \
          reinstalled"
     )]
-    OtherServices {
+    ServiceNotInstalled {
         /// Name of the service.
         service: String,
     },
@@ -163,7 +163,7 @@ pub(crate) enum Object {
 }
 
 /// Builds the error for a step that the kernel rejected.
-pub(crate) fn refused(object: Object, what: String, errno: Errno) -> Error {
+pub(crate) fn from_errno(object: Object, what: String, errno: Errno) -> Error {
     let not_there = matches!(errno, Errno::EOPNOTSUPP | Errno::ENOENT | Errno::EAFNOSUPPORT);
     match (object, errno) {
         (_, Errno::EPERM) => Error::NotPermitted { what },
@@ -255,7 +255,7 @@ mod tests {
             (Object::Elements, Errno::ENFILE, "set is full"),
             (Object::Set, Errno::ERANGE, "report"),
         ] {
-            let text = refused(object, "do this".into(), errno).to_string();
+            let text = from_errno(object, "do this".into(), errno).to_string();
             assert!(
                 text.starts_with("cannot do this: ") && text.contains(says),
                 "{object:?} {errno}: {text}"

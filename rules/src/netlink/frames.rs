@@ -11,7 +11,7 @@ use nix::{
 };
 use socket2::{Domain, Socket as RawSocket, Type};
 
-use super::{Error, Netfilter, device_index};
+use super::{Error, Netfilter, interface_index};
 use crate::model::MacAddr;
 
 /// EtherType of the frames: IEEE 802 Local Experimental EtherType 1. No rule matches on it, but it ensures that a frame
@@ -26,7 +26,7 @@ pub(crate) struct Frames {
     /// Name and index of the most recently used interface. Cached because each index lookup opens a socket.
     device: Option<(String, u32)>,
     /// Elements known to be in the set, in the sender's numbering. Cleared whenever we commit a transaction.
-    pub stood: Range<u64>,
+    pub known_present: Range<u64>,
 }
 
 /// How elements were added to a set.
@@ -48,7 +48,7 @@ impl Netfilter {
     ) -> Result<bool, Error> {
         let index = match self.frames.device.take() {
             Some((name, index)) if name == device => index,
-            _ => device_index(device)?,
+            _ => interface_index(device)?,
         };
         let to = link_address(index, mac.0);
         let socket = match &self.frames.socket {
@@ -63,7 +63,7 @@ impl Netfilter {
             match sendto(socket.as_raw_fd(), &frame, &to, MsgFlags::MSG_DONTWAIT) {
                 // The kernel returns this error when an egress rule drops the frame.
                 Err(Errno::ENOBUFS) => {}
-                Err(Errno::ENETDOWN) => return Err(Error::DeviceDown { device: device.into() }),
+                Err(Errno::ENETDOWN) => return Err(Error::InterfaceDown { device: device.into() }),
                 // If the frame was actually sent, no rule matched it.
                 Ok(_) | Err(_) => return Ok(false),
             }

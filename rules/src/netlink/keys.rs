@@ -16,7 +16,7 @@ pub(crate) fn raw_elements(elements: &[Element], key: KeyType) -> Vec<RawElement
 }
 
 /// Pads part of a key to a whole number of registers.
-fn filled_up(bytes: &[u8]) -> Vec<u8> {
+fn pad_to_register(bytes: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     bytes.resize(bytes.len().next_multiple_of(4), 0);
     bytes
@@ -28,18 +28,18 @@ pub(crate) fn raw_key(key: &Key, kind: KeyType) -> Vec<u8> {
         Key::Ipv4(a) => a.octets().to_vec(),
         Key::Ipv6(a) => a.octets().to_vec(),
         Key::UnixNs(ns) => ns.to_ne_bytes().to_vec(),
-        Key::DeviceIndex(index) => index.to_ne_bytes().to_vec(),
+        Key::InterfaceIndex(index) => index.to_ne_bytes().to_vec(),
         Key::Mac(mac) => mac.0.to_vec(),
         Key::Slice(n) => n.to_ne_bytes().to_vec(),
         Key::Named(n, _) => vec![*n],
         Key::Mark(number) => number.to_ne_bytes().to_vec(),
         Key::Raw(bytes) => bytes.clone(),
-        Key::RawPair(a, b) => [filled_up(a), filled_up(b)].concat(),
+        Key::RawPair(a, b) => [pad_to_register(a), pad_to_register(b)].concat(),
         Key::ProtocolPort(protocol, port) => {
-            [filled_up(&[protocol.number()]), filled_up(&port.to_be_bytes())].concat()
+            [pad_to_register(&[protocol.number()]), pad_to_register(&port.to_be_bytes())].concat()
         }
-        Key::Ipv4Port(a, port) => [a.octets().to_vec(), filled_up(&port.to_be_bytes())].concat(),
-        Key::Ipv6Port(a, port) => [a.octets().to_vec(), filled_up(&port.to_be_bytes())].concat(),
+        Key::Ipv4Port(a, port) => [a.octets().to_vec(), pad_to_register(&port.to_be_bytes())].concat(),
+        Key::Ipv6Port(a, port) => [a.octets().to_vec(), pad_to_register(&port.to_be_bytes())].concat(),
     };
     debug_assert_eq!(bytes.len(), kind.len() as usize, "{key:?} in a set of {kind:?}");
     bytes

@@ -24,19 +24,19 @@ use nix::net::if_::if_nametoindex;
 
 pub use self::{
     commits::Commits,
-    conntrack::{Connection, Lost, TcpState},
+    conntrack::{Connection, FailedServer, TcpState},
     difference::Difference,
     error::Error,
     frames::Renewed,
 };
 use self::{
-    commits::Moment,
+    commits::Snapshot,
     frames::Frames,
-    repair::Present,
-    transaction::{Finished, Transaction},
+    repair::ExistingTable,
+    transaction::{FinishedTransaction, Transaction},
 };
 pub(crate) use self::{
-    object::{Home, RawElement},
+    object::{RawElement, TableId},
     socket::Socket,
 };
 use crate::model::*;
@@ -59,26 +59,26 @@ pub struct Netfilter {
 impl Netfilter {
     /// Opens the socket. This needs no privileges, but making changes does.
     pub fn open() -> Result<Self, Error> {
-        Self::beside(Commits::default())
+        Self::open_shared(Commits::default())
     }
 
     /// Opens an additional connection for another thread. The connections share `commits`, so neither treats the
     /// other's commits as external changes.
-    pub fn beside(commits: Commits) -> Result<Self, Error> {
+    pub fn open_shared(commits: Commits) -> Result<Self, Error> {
         Ok(Self { socket: Socket::open()?, commits, frames: Frames::default(), table: TABLE })
     }
 
     /// Uses `table` as the name of our tables instead of [`TABLE`].
-    pub fn named(self, table: &'static str) -> Self {
+    pub fn with_table_name(self, table: &'static str) -> Self {
         Self { table, ..self }
     }
 
     /// Returns the identifier of our table in the given family.
-    pub(crate) fn home(&self, family: Family) -> Home<'static> {
-        Home { family, table: self.table }
+    pub(crate) fn table_id(&self, family: Family) -> TableId<'static> {
+        TableId { family, table: self.table }
     }
 
-    /// Returns the transaction counter, to be passed to [`beside`](Self::beside) when opening another connection.
+    /// Returns the transaction counter, to be passed to [`open_shared`](Self::beside) when opening another connection.
     pub fn commits(&self) -> Commits {
         self.commits.clone()
     }
@@ -98,25 +98,25 @@ impl Netfilter {
     pub(crate) fn confirm(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
         match self.verify(ruleset) {
             Ok(differences) if differences.is_empty() => Ok(()),
-            Ok(differences) => Err(Error::NotAsInstalled { differences }),
+            Ok(differences) => Err(Error::VerificationFailed { differences }),
             // The kernel accepted the ruleset. `disturbed` keeps reporting that it has not been verified.
-            Err(Error::Unsteady { .. }) => Ok(()),
+            Err(Error::ConcurrentModification { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// Like [`install`](Self::install), but does not read the rules back. [`disturbed`](Self::disturbed) returns true
+    /// Like [`install`](Self::install), but does not read the rules back. [`needs_verification`](Self::disturbed) returns true
     /// until the ruleset is verified.
     pub fn replace(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
         let hooks = ruleset.tables.iter().flat_map(|t| &t.chains).filter_map(|c| c.hook.as_ref());
-        for device in hooks.filter_map(Hook::device) {
-            device_index(device)?;
+        for device in hooks.filter_map(Hook::interface) {
+            interface_index(device)?;
         }
-        let superfluous = self.there(Some(ruleset))?;
-        let found = match self.steadily(|socket| read_tables(socket, ruleset)) {
+        let superfluous = self.existing_tables(Some(ruleset))?;
+        let found = match self.read_consistent(|socket| read_tables(socket, ruleset)) {
             Ok((found, _)) => found,
             // Tables that cannot be read cannot be repaired, so recreate them.
-            Err(Error::Unsteady { .. }) => ruleset.tables.iter().map(|_| None).collect(),
+            Err(Error::ConcurrentModification { .. }) => ruleset.tables.iter().map(|_| None).collect(),
             Err(error) => return Err(error),
         };
         let mut write = |repair: bool| {
@@ -124,7 +124,7 @@ impl Netfilter {
                 superfluous.iter().try_for_each(|home| transaction.delete(*home))?;
                 for (table, found) in ruleset.tables.iter().zip(&found) {
                     match found {
-                        Some(found) if repair && found.fits(table) => {
+                        Some(found) if repair && found.is_compatible_with(table) => {
                             repair::repair(transaction, table, found)?;
                         }
                         _ => transaction.replace(table)?,
@@ -135,7 +135,7 @@ impl Netfilter {
         };
         // Fall back to recreating the tables if another process has changed them or is changing them now.
         write(true).or_else(|_| write(false))?;
-        self.commits.known(None);
+        self.commits.mark_known(None);
         Ok(())
     }
 
@@ -145,9 +145,9 @@ impl Netfilter {
     /// [`install`](Self::install).
     ///
     /// Sets that are populated by packets, including the lease, are left unchanged.
-    pub fn turn(&mut self, from: &Ruleset, to: &Ruleset) -> Result<bool, Error> {
+    pub fn update(&mut self, from: &Ruleset, to: &Ruleset) -> Result<bool, Error> {
         let same = |(from, to): (&Table, &Table)| {
-            (from.family, &from.name) == (to.family, &to.name) && from.fits(to)
+            (from.family, &from.name) == (to.family, &to.name) && from.is_compatible_with(to)
         };
         if from.tables.len() != to.tables.len() || !from.tables.iter().zip(&to.tables).all(same) {
             return Ok(false);
@@ -166,20 +166,20 @@ impl Netfilter {
     pub fn verify(&mut self, ruleset: &Ruleset) -> Result<Vec<Difference>, Error> {
         for _ in 0..READ_ATTEMPTS {
             let before = self.commits.now(&mut self.socket)?;
-            let Some(found) = uninterrupted(read_tables(&mut self.socket, ruleset))? else { continue };
+            let Some(found) = none_if_interrupted(read_tables(&mut self.socket, ruleset))? else { continue };
             let mut differences: Vec<_> =
-                self.there(Some(ruleset))?.into_iter().map(compare::superfluous).collect();
+                self.existing_tables(Some(ruleset))?.into_iter().map(compare::unexpected_table).collect();
             for (table, found) in ruleset.tables.iter().zip(&found) {
                 differences.extend(compare::table(table, found.as_ref())?);
             }
             // Commits by other processes do not normally affect our tables, so one during the read is harmless if
             // everything matched. A difference, however, may have been caused by such a commit.
             if differences.is_empty() || self.generation()? == before.generation {
-                self.commits.known(Some(before));
+                self.commits.mark_known(Some(before));
                 return Ok(differences);
             }
         }
-        Err(Error::Unsteady { attempts: READ_ATTEMPTS })
+        Err(Error::ConcurrentModification { attempts: READ_ATTEMPTS })
     }
 
     /// Adds and removes set elements and chains in a single transaction. The transaction fails if anything to be
@@ -187,8 +187,8 @@ impl Netfilter {
     pub(crate) fn edit(
         &mut self,
         what: &str,
-        tables: &[(Home<'_>, &[Edit])],
-        chains: &[(Home<'_>, ChainEdit)],
+        tables: &[(TableId<'_>, &[Edit])],
+        chains: &[(TableId<'_>, ChainEdit)],
     ) -> Result<(), Error> {
         let mut edits = tables.iter().flat_map(|(table, edits)| edits.iter().map(|edit| (*table, edit)));
         self.commit(what, |transaction| {
@@ -201,7 +201,7 @@ impl Netfilter {
     pub(crate) fn add(
         &mut self,
         what: &str,
-        home: Home<'_>,
+        home: TableId<'_>,
         elements: &[(&String, Vec<RawElement>)],
     ) -> Result<(), Error> {
         self.commit(what, |transaction| {
@@ -219,18 +219,22 @@ impl Netfilter {
 
     /// Deletes the conntrack entries that map `vips` to `servers`, so that a server is selected again for each client's
     /// next packet. Returns the number of deleted entries.
-    pub fn let_go(&mut self, vips: &[IpAddr], servers: &[Lost]) -> Result<usize, Error> {
-        conntrack::let_go(&mut self.socket, vips, servers)
+    pub fn delete_server_entries(
+        &mut self,
+        vips: &[IpAddr],
+        servers: &[FailedServer],
+    ) -> Result<usize, Error> {
+        conntrack::delete_server_entries(&mut self.socket, vips, servers)
     }
 
     /// Whether any of our tables exists.
     pub fn exists(&mut self) -> Result<bool, Error> {
-        Ok(!self.there(None)?.is_empty())
+        Ok(!self.existing_tables(None)?.is_empty())
     }
 
     /// Removes our tables in a single transaction. Returns whether there were any.
     pub fn remove(&mut self) -> Result<bool, Error> {
-        let there = self.there(None)?;
+        let there = self.existing_tables(None)?;
         if there.is_empty() {
             return Ok(false);
         }
@@ -241,9 +245,9 @@ impl Netfilter {
     }
 
     /// Returns our tables that exist in the kernel, excluding those in `except`.
-    fn there(&mut self, except: Option<&Ruleset>) -> Result<Vec<Home<'static>>, Error> {
+    fn existing_tables(&mut self, except: Option<&Ruleset>) -> Result<Vec<TableId<'static>>, Error> {
         let mut there = Vec::new();
-        for home in FAMILIES.map(|family| self.home(family)) {
+        for home in FAMILIES.map(|family| self.table_id(family)) {
             let is_wanted = except.is_some_and(|ruleset| ruleset.table(home.family, home.table).is_some());
             if !is_wanted && read::table_userdata(&mut self.socket, home)?.is_some() {
                 there.push(home);
@@ -259,8 +263,8 @@ impl Netfilter {
 
     /// Whether another process has committed since our last commit or verification. The commit may be harmless (a
     /// container's firewall) or an `nft flush ruleset`, so the caller should verify the rules. Costs one small request.
-    pub fn disturbed(&mut self) -> Result<bool, Error> {
-        self.commits.disturbed(&mut self.socket)
+    pub fn needs_verification(&mut self) -> Result<bool, Error> {
+        self.commits.has_external_changes(&mut self.socket)
     }
 
     fn commit(
@@ -273,29 +277,29 @@ impl Netfilter {
         if transaction.is_empty() {
             return Ok(());
         }
-        let finished: Finished = transaction.finish();
-        self.frames.stood = 0..0;
+        let finished: FinishedTransaction = transaction.finish();
+        self.frames.known_present = 0..0;
         self.commits.commit(|| self.socket.commit(&finished, what))
     }
 
     /// Reads a consistent snapshot of several objects, and returns it with the point in time at which it was taken.
-    pub(crate) fn steadily<T>(
+    pub(crate) fn read_consistent<T>(
         &mut self,
         mut read: impl FnMut(&mut Socket) -> Result<T, Error>,
-    ) -> Result<(T, Moment), Error> {
+    ) -> Result<(T, Snapshot), Error> {
         for _ in 0..READ_ATTEMPTS {
             let before = self.commits.now(&mut self.socket)?;
-            match uninterrupted(read(&mut self.socket))? {
+            match none_if_interrupted(read(&mut self.socket))? {
                 Some(found) if self.generation()? == before.generation => return Ok((found, before)),
                 _ => {}
             }
         }
-        Err(Error::Unsteady { attempts: READ_ATTEMPTS })
+        Err(Error::ConcurrentModification { attempts: READ_ATTEMPTS })
     }
 }
 
 /// Returns `None` if another process committed while the kernel was sending its reply.
-pub(crate) fn uninterrupted<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
+pub(crate) fn none_if_interrupted<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
     match read {
         Err(Error::Receive { source, .. }) if source.kind() == std::io::ErrorKind::Interrupted => Ok(None),
         read => read.map(Some),
@@ -303,10 +307,10 @@ pub(crate) fn uninterrupted<T>(read: Result<T, Error>) -> Result<Option<T>, Erro
 }
 
 /// Reads each table of a ruleset from the kernel. Missing tables are returned as `None`.
-fn read_tables(socket: &mut Socket, ruleset: &Ruleset) -> Result<Vec<Option<read::Found>>, Error> {
-    ruleset.tables.iter().map(|table| read::table(socket, Home::from(table))).collect()
+fn read_tables(socket: &mut Socket, ruleset: &Ruleset) -> Result<Vec<Option<read::FoundTable>>, Error> {
+    ruleset.tables.iter().map(|table| read::table(socket, TableId::from(table))).collect()
 }
 
-fn device_index(device: &str) -> Result<u32, Error> {
-    if_nametoindex(device).map_err(|_| Error::NoDevice { device: device.into() })
+fn interface_index(device: &str) -> Result<u32, Error> {
+    if_nametoindex(device).map_err(|_| Error::NoInterface { device: device.into() })
 }

@@ -83,24 +83,24 @@ pub(crate) fn c_string(text: &str) -> Result<CString, Error> {
 
 /// Identifies a table by family and name.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Home<'a> {
+pub(crate) struct TableId<'a> {
     pub family: Family,
     pub table: &'a str,
 }
 
-impl<'a> From<&'a Table> for Home<'a> {
+impl<'a> From<&'a Table> for TableId<'a> {
     fn from(table: &'a Table) -> Self {
         Self { family: table.family, table: &table.name }
     }
 }
 
-impl fmt::Display for Home<'_> {
+impl fmt::Display for TableId<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.family.name(), self.table)
     }
 }
 
-impl Home<'_> {
+impl TableId<'_> {
     pub(crate) fn family_number(self) -> u16 {
         match self.family {
             Family::Netdev => nftnl::ProtoFamily::NetDev as u16,
@@ -113,7 +113,7 @@ impl Home<'_> {
 }
 
 /// Builds a table object. `userdata` holds the comment when the table is being created.
-pub(crate) fn table(home: Home<'_>, userdata: &[u8]) -> Result<Owned<sys::nftnl_table>, Error> {
+pub(crate) fn table(home: TableId<'_>, userdata: &[u8]) -> Result<Owned<sys::nftnl_table>, Error> {
     let name = c_string(home.table)?;
     let object = empty_table();
     // SAFETY: the object is valid; libnftnl copies name and user data.
@@ -137,7 +137,7 @@ pub(crate) fn table(home: Home<'_>, userdata: &[u8]) -> Result<Owned<sys::nftnl_
 }
 
 /// Builds a chain object that only identifies the chain, for use in a request.
-pub(crate) fn chain_named(home: Home<'_>, name: &str) -> Result<Owned<sys::nftnl_chain>, Error> {
+pub(crate) fn chain_named(home: TableId<'_>, name: &str) -> Result<Owned<sys::nftnl_chain>, Error> {
     let (table, name) = (c_string(home.table)?, c_string(name)?);
     let object = empty_chain();
     let c = object.as_ptr();
@@ -151,8 +151,8 @@ pub(crate) fn chain_named(home: Home<'_>, name: &str) -> Result<Owned<sys::nftnl
 }
 
 /// Builds a chain object with its hook and comment.
-pub(crate) fn chain(home: Home<'_>, chain: &Chain) -> Result<Owned<sys::nftnl_chain>, Error> {
-    let device = chain.hook.as_ref().and_then(Hook::device).map(c_string).transpose()?;
+pub(crate) fn chain(home: TableId<'_>, chain: &Chain) -> Result<Owned<sys::nftnl_chain>, Error> {
+    let device = chain.hook.as_ref().and_then(Hook::interface).map(c_string).transpose()?;
     let userdata = chain.userdata();
     let object = chain_named(home, &chain.name)?;
     let c = object.as_ptr();
@@ -181,7 +181,7 @@ pub(crate) fn chain(home: Home<'_>, chain: &Chain) -> Result<Owned<sys::nftnl_ch
 pub(crate) const POLICY_ACCEPT: u32 = libc::NF_ACCEPT as u32;
 
 /// Builds a rule object that only identifies a table and chain, for use in a request.
-pub(crate) fn rules_of(home: Home<'_>, chain: Option<&str>) -> Result<Owned<sys::nftnl_rule>, Error> {
+pub(crate) fn rule_selector(home: TableId<'_>, chain: Option<&str>) -> Result<Owned<sys::nftnl_rule>, Error> {
     let table = c_string(home.table)?;
     let chain = chain.map(c_string).transpose()?;
     let object = empty_rule();
@@ -198,8 +198,8 @@ pub(crate) fn rules_of(home: Home<'_>, chain: Option<&str>) -> Result<Owned<sys:
 }
 
 /// Builds a rule object with its expressions and comment.
-pub(crate) fn rule(home: Home<'_>, chain: &str, rule: &Rule) -> Result<Owned<sys::nftnl_rule>, Error> {
-    let object = rules_of(home, Some(chain))?;
+pub(crate) fn rule(home: TableId<'_>, chain: &str, rule: &Rule) -> Result<Owned<sys::nftnl_rule>, Error> {
+    let object = rule_selector(home, Some(chain))?;
     let userdata = rule.userdata();
     for code in rule.bytecode(home.family) {
         let expression = expression(&code)?;
@@ -280,8 +280,8 @@ pub(crate) unsafe fn print(expression: *const sys::nftnl_expr) -> String {
 }
 
 /// Builds a set object that only identifies the set, for use in a request.
-pub(crate) fn set_named(home: Home<'_>, name: &str) -> Result<Owned<sys::nftnl_set>, Error> {
-    let object = sets_of(home)?;
+pub(crate) fn set_named(home: TableId<'_>, name: &str) -> Result<Owned<sys::nftnl_set>, Error> {
+    let object = set_selector(home)?;
     let name = c_string(name)?;
     // SAFETY: the object is valid; libnftnl copies the string.
     unsafe { sys::nftnl_set_set_str(object.as_ptr(), sys::NFTNL_SET_NAME as u16, name.as_ptr()) };
@@ -289,7 +289,7 @@ pub(crate) fn set_named(home: Home<'_>, name: &str) -> Result<Owned<sys::nftnl_s
 }
 
 /// Builds a set object that selects all sets of a table, for use in a request.
-pub(crate) fn sets_of(home: Home<'_>) -> Result<Owned<sys::nftnl_set>, Error> {
+pub(crate) fn set_selector(home: TableId<'_>) -> Result<Owned<sys::nftnl_set>, Error> {
     let table = c_string(home.table)?;
     let object = empty_set();
     // SAFETY: the object is valid; libnftnl copies the string.
@@ -301,7 +301,7 @@ pub(crate) fn sets_of(home: Home<'_>) -> Result<Owned<sys::nftnl_set>, Error> {
 }
 
 /// Builds a set object without its elements. `id` must be unique within the transaction.
-pub(crate) fn set(home: Home<'_>, set: &Set, id: u32) -> Result<Owned<sys::nftnl_set>, Error> {
+pub(crate) fn set(home: TableId<'_>, set: &Set, id: u32) -> Result<Owned<sys::nftnl_set>, Error> {
     let object = set_named(home, &set.name)?;
     let userdata = set.userdata();
     let s = object.as_ptr();
@@ -342,7 +342,7 @@ pub(crate) struct RawElement {
 
 /// Builds a list of elements to add to or remove from a set. An empty list refers to all elements of the set.
 pub(crate) fn elements(
-    home: Home<'_>,
+    home: TableId<'_>,
     set: &str,
     elements: &[RawElement],
 ) -> Result<Owned<sys::nftnl_set>, Error> {

@@ -11,14 +11,14 @@ use nftnl::nftnl_sys::{self as sys, libc};
 
 use super::{
     Error,
-    object::{self, Home},
+    object::{self, TableId},
     socket::Socket,
 };
 use crate::model::{Counter, Counters, Family};
 
 /// A table as read from the kernel. Handles and counter values are omitted because rulesets never set them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct FoundTable {
     pub userdata: Vec<u8>,
     pub sets: Vec<FoundSet>,
     /// Chains in the kernel's order, which is the order of creation.
@@ -78,9 +78,9 @@ pub(crate) struct FoundRule {
 const DUMP: i32 = libc::NLM_F_DUMP;
 
 /// Reads a table and its contents. Returns `None` if it does not exist.
-pub(crate) fn table(socket: &mut Socket, home: Home<'_>) -> Result<Option<Found>, Error> {
+pub(crate) fn table(socket: &mut Socket, home: TableId<'_>) -> Result<Option<FoundTable>, Error> {
     let Some(userdata) = table_userdata(socket, home)? else { return Ok(None) };
-    let mut found = Found { userdata, sets: sets(socket, home)?, chains: chains(socket, home)? };
+    let mut found = FoundTable { userdata, sets: sets(socket, home)?, chains: chains(socket, home)? };
     // Skip maps that are populated by packets. Their elements are not compared and may be numerous.
     let by_packets = |set: &FoundSet| set.data_type.is_some() && set.flags & libc::NFT_SET_EVAL as u32 != 0;
     for set in found.sets.iter_mut().filter(|set| !by_packets(set)) {
@@ -108,17 +108,22 @@ pub(crate) fn tables(socket: &mut Socket, family: Family) -> Result<Vec<String>,
         }
         true
     };
-    socket.ask(&what, libc::NFT_MSG_GETTABLE, Home { family, table: "" }, DUMP, |_| {}, &mut each)?;
+    socket.query(&what, libc::NFT_MSG_GETTABLE, TableId { family, table: "" }, DUMP, |_| {}, &mut each)?;
     Ok(names)
 }
 
 /// Returns the table's user data (its comment), or `None` if the table does not exist.
-pub(crate) fn table_userdata(socket: &mut Socket, home: Home<'_>) -> Result<Option<Vec<u8>>, Error> {
+pub(crate) fn table_userdata(socket: &mut Socket, home: TableId<'_>) -> Result<Option<Vec<u8>>, Error> {
     let what = format!("read table {home}");
     let named = object::table(home, &[])?;
     let mut userdata = Vec::new();
-    let there =
-        socket.ask(&what, libc::NFT_MSG_GETTABLE, home, 0, |header| named.write(header), &mut |message| {
+    let there = socket.query(
+        &what,
+        libc::NFT_MSG_GETTABLE,
+        home,
+        0,
+        |header| named.write(header),
+        &mut |message| {
             let object = object::empty_table();
             // SAFETY: the message is complete and the object is valid. The data is copied before either is freed.
             unsafe {
@@ -131,16 +136,17 @@ pub(crate) fn table_userdata(socket: &mut Socket, home: Home<'_>) -> Result<Opti
                 userdata = bytes(data.cast(), len);
             }
             true
-        })?;
+        },
+    )?;
     Ok(there.then_some(userdata))
 }
 
 /// Returns the sets of a table, without their elements.
-pub(crate) fn sets(socket: &mut Socket, home: Home<'_>) -> Result<Vec<FoundSet>, Error> {
+pub(crate) fn sets(socket: &mut Socket, home: TableId<'_>) -> Result<Vec<FoundSet>, Error> {
     let what = format!("list the sets of table {home}");
-    let named = object::sets_of(home)?;
+    let named = object::set_selector(home)?;
     let mut found = Vec::new();
-    socket.ask(&what, libc::NFT_MSG_GETSET, home, DUMP, |header| named.write(header), &mut |message| {
+    socket.query(&what, libc::NFT_MSG_GETSET, home, DUMP, |header| named.write(header), &mut |message| {
         let object = object::empty_set();
         let s = object.as_ptr();
         // SAFETY: the message is complete and the object is valid. The data is copied before either is freed.
@@ -173,7 +179,7 @@ pub(crate) fn sets(socket: &mut Socket, home: Home<'_>) -> Result<Vec<FoundSet>,
 /// Returns the elements of a set, indexed by key.
 pub(crate) fn elements(
     socket: &mut Socket,
-    home: Home<'_>,
+    home: TableId<'_>,
     set: &str,
 ) -> Result<BTreeMap<Vec<u8>, FoundElement>, Error> {
     let mut found = BTreeMap::new();
@@ -209,7 +215,11 @@ pub(crate) fn elements(
 }
 
 /// Returns the remaining time in milliseconds of each element that has a timeout, indexed by its 8-byte integer key.
-pub(crate) fn times(socket: &mut Socket, home: Home<'_>, set: &str) -> Result<BTreeMap<u64, u64>, Error> {
+pub(crate) fn remaining_timeouts(
+    socket: &mut Socket,
+    home: TableId<'_>,
+    set: &str,
+) -> Result<BTreeMap<u64, u64>, Error> {
     let mut found = BTreeMap::new();
     each_element(socket, home, set, &mut |element| {
         // SAFETY: the element is valid until this closure returns. The key is read only if it is eight bytes long.
@@ -229,7 +239,7 @@ pub(crate) fn times(socket: &mut Socket, home: Home<'_>, set: &str) -> Result<BT
 /// Calls `each` for every element of a set. The element is valid until `each` returns.
 pub(crate) fn each_element(
     socket: &mut Socket,
-    home: Home<'_>,
+    home: TableId<'_>,
     set: &str,
     each: &mut dyn FnMut(*mut sys::nftnl_set_elem),
 ) -> Result<(), Error> {
@@ -253,11 +263,18 @@ pub(crate) fn each_element(
         }
         true
     };
-    socket.ask(&what, libc::NFT_MSG_GETSETELEM, home, DUMP, |header| named.write(header), &mut of_message)?;
+    socket.query(
+        &what,
+        libc::NFT_MSG_GETSETELEM,
+        home,
+        DUMP,
+        |header| named.write(header),
+        &mut of_message,
+    )?;
     Ok(())
 }
 
-pub(crate) fn chains(socket: &mut Socket, home: Home<'_>) -> Result<Vec<FoundChain>, Error> {
+pub(crate) fn chains(socket: &mut Socket, home: TableId<'_>) -> Result<Vec<FoundChain>, Error> {
     let what = format!("list the chains of table {home}");
     let mut found = Vec::new();
     // The kernel lists the chains of all tables in the family, so filter out those of other tables.
@@ -277,7 +294,7 @@ pub(crate) fn chains(socket: &mut Socket, home: Home<'_>) -> Result<Vec<FoundCha
             let hook = sys::nftnl_chain_is_set(c, sys::NFTNL_CHAIN_HOOKNUM as u16).then(|| FoundHook {
                 kind: text(sys::nftnl_chain_get_str(c, sys::NFTNL_CHAIN_TYPE as u16)),
                 number: sys::nftnl_chain_get_u32(c, sys::NFTNL_CHAIN_HOOKNUM as u16),
-                device: devices(c),
+                device: interfaces(c),
                 priority: sys::nftnl_chain_get_s32(c, sys::NFTNL_CHAIN_PRIO as u16),
                 policy: sys::nftnl_chain_get_u32(c, sys::NFTNL_CHAIN_POLICY as u16),
             });
@@ -290,7 +307,7 @@ pub(crate) fn chains(socket: &mut Socket, home: Home<'_>) -> Result<Vec<FoundCha
         }
         true
     };
-    socket.ask(&what, libc::NFT_MSG_GETCHAIN, home, DUMP, |_| {}, &mut each)?;
+    socket.query(&what, libc::NFT_MSG_GETCHAIN, home, DUMP, |_| {}, &mut each)?;
     Ok(found)
 }
 
@@ -298,7 +315,7 @@ pub(crate) fn chains(socket: &mut Socket, home: Home<'_>) -> Result<Vec<FoundCha
 ///
 /// # Safety
 /// `chain` must be valid.
-unsafe fn devices(chain: *const sys::nftnl_chain) -> String {
+unsafe fn interfaces(chain: *const sys::nftnl_chain) -> String {
     // SAFETY: the chain is valid, and the interface list is null-terminated.
     unsafe {
         if sys::nftnl_chain_is_set(chain, sys::NFTNL_CHAIN_DEV as u16) {
@@ -318,7 +335,7 @@ unsafe fn devices(chain: *const sys::nftnl_chain) -> String {
 }
 
 /// Returns the rules of a table in order, grouped by chain.
-fn rules(socket: &mut Socket, home: Home<'_>) -> Result<BTreeMap<String, Vec<FoundRule>>, Error> {
+fn rules(socket: &mut Socket, home: TableId<'_>) -> Result<BTreeMap<String, Vec<FoundRule>>, Error> {
     let mut found: BTreeMap<String, Vec<FoundRule>> = BTreeMap::new();
     each_rule(socket, home, None, &mut |rule, expressions| {
         let mut len = 0;
@@ -335,7 +352,11 @@ fn rules(socket: &mut Socket, home: Home<'_>) -> Result<BTreeMap<String, Vec<Fou
 }
 
 /// Returns the first 8-byte constant that a rule in the chain compares against.
-pub(crate) fn compared(socket: &mut Socket, home: Home<'_>, chain: &str) -> Result<Option<[u8; 8]>, Error> {
+pub(crate) fn first_cmp_constant(
+    socket: &mut Socket,
+    home: TableId<'_>,
+    chain: &str,
+) -> Result<Option<[u8; 8]>, Error> {
     let mut found = None;
     each_rule(socket, home, Some(chain), &mut |_, expressions| {
         for expression in expressions {
@@ -356,7 +377,7 @@ pub(crate) fn compared(socket: &mut Socket, home: Home<'_>, chain: &str) -> Resu
 /// counter.
 pub(crate) fn each_counter(
     socket: &mut Socket,
-    home: Home<'_>,
+    home: TableId<'_>,
     each: &mut dyn FnMut(&str, &[String], Counter),
 ) -> Result<(), Error> {
     each_rule(socket, home, None, &mut |rule, expressions| {
@@ -388,7 +409,7 @@ pub(crate) fn each_counter(
 }
 
 /// Returns the rule counters of a table, grouped by chain.
-pub(crate) fn counters(socket: &mut Socket, home: Home<'_>) -> Result<Counters, Error> {
+pub(crate) fn counters(socket: &mut Socket, home: TableId<'_>) -> Result<Counters, Error> {
     let mut found = Counters::new();
     each_counter(socket, home, &mut |chain, _, counter| {
         found.entry(chain.to_owned()).or_default().push(counter);
@@ -400,7 +421,7 @@ pub(crate) fn counters(socket: &mut Socket, home: Home<'_>) -> Result<Counters, 
 /// until `each` returns.
 pub(crate) fn each_rule(
     socket: &mut Socket,
-    home: Home<'_>,
+    home: TableId<'_>,
     chain: Option<&str>,
     each: &mut dyn FnMut(*const sys::nftnl_rule, &[*const sys::nftnl_expr]),
 ) -> Result<(), Error> {
@@ -408,8 +429,8 @@ pub(crate) fn each_rule(
         None => format!("list the rules of table {home}"),
         Some(chain) => format!("list the rules of chain {home} {chain}"),
     };
-    let named = object::rules_of(home, chain)?;
-    socket.ask(&what, libc::NFT_MSG_GETRULE, home, DUMP, |header| named.write(header), &mut |message| {
+    let named = object::rule_selector(home, chain)?;
+    socket.query(&what, libc::NFT_MSG_GETRULE, home, DUMP, |header| named.write(header), &mut |message| {
         let object = object::empty_rule();
         let mut expressions = Vec::new();
         // SAFETY: the message is complete and the object is valid. The iterator is freed in this block.
@@ -435,8 +456,8 @@ pub(crate) fn each_rule(
 /// Returns the number of transactions committed in the network namespace.
 pub(crate) fn generation(socket: &mut Socket) -> Result<u32, Error> {
     let mut generation = None;
-    let home = Home { family: Family::Netdev, table: "" };
-    socket.ask(
+    let home = TableId { family: Family::Netdev, table: "" };
+    socket.query(
         "read the generation of the ruleset",
         libc::NFT_MSG_GETGEN,
         home,
@@ -458,7 +479,7 @@ pub(crate) fn generation(socket: &mut Socket) -> Result<u32, Error> {
             }
         },
     )?;
-    generation.ok_or_else(|| Error::Unreadable { what: "read the generation of the ruleset".into() })
+    generation.ok_or_else(|| Error::MalformedReply { what: "read the generation of the ruleset".into() })
 }
 
 /// # Safety

@@ -8,35 +8,35 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     Error, compare,
     keys::raw_elements,
-    object::{Home, RawElement},
-    read::{Found, FoundElement},
+    object::{RawElement, TableId},
+    read::{FoundElement, FoundTable},
     transaction::Transaction,
 };
 use crate::model::*;
 
 /// An existing table, either read back from the kernel or known because this process created it.
-pub(super) trait Present {
+pub(super) trait ExistingTable {
     fn chains(&self) -> impl Iterator<Item = &str>;
     fn sets(&self) -> impl Iterator<Item = &str>;
 
     /// Whether this table can be updated in place to match `wanted`. Objects that exist in both must have identical
     /// declarations, because set declarations, hooks and comments cannot be modified.
-    fn fits(&self, wanted: &Table) -> bool;
+    fn is_compatible_with(&self, wanted: &Table) -> bool;
 
     /// Whether a chain already has the desired rules.
     fn has_rules(&self, family: Family, wanted: &Chain) -> Result<bool, Error>;
 
     /// Updates the elements of an existing set.
-    fn repair_elements(&self, to: &mut Transaction, home: Home<'_>, wanted: &Set) -> Result<(), Error>;
+    fn repair_elements(&self, to: &mut Transaction, home: TableId<'_>, wanted: &Set) -> Result<(), Error>;
 }
 
 /// Adds the changes to the transaction in dependency order: rules depend on sets and chains, and elements on chains.
 pub(super) fn repair(
     transaction: &mut Transaction,
     wanted: &Table,
-    present: &impl Present,
+    present: &impl ExistingTable,
 ) -> Result<(), Error> {
-    let home = Home::from(wanted);
+    let home = TableId::from(wanted);
     let chains: BTreeSet<&str> = present.chains().collect();
     let sets: BTreeSet<&str> = present.sets().collect();
     for chain in wanted.chains.iter().filter(|c| !chains.contains(c.name.as_str())) {
@@ -73,7 +73,7 @@ pub(super) fn repair(
     Ok(())
 }
 
-impl Present for Found {
+impl ExistingTable for FoundTable {
     fn chains(&self) -> impl Iterator<Item = &str> {
         self.chains.iter().map(|chain| chain.name.as_str())
     }
@@ -82,9 +82,9 @@ impl Present for Found {
         self.sets.iter().map(|set| set.name.as_str())
     }
 
-    fn fits(&self, wanted: &Table) -> bool {
+    fn is_compatible_with(&self, wanted: &Table) -> bool {
         let set_fits = |set: &Set| match self.sets.iter().find(|f| f.name == set.name) {
-            Some(found) => compare::is_declared(set, found),
+            Some(found) => compare::has_same_declaration(set, found),
             None => true,
         };
         let chain_fits = |chain: &Chain| match self.chains.iter().find(|f| f.name == chain.name) {
@@ -102,8 +102,8 @@ impl Present for Found {
         compare::has_rules(family, wanted, self.chains.iter().find(|f| f.name == wanted.name))
     }
 
-    fn repair_elements(&self, to: &mut Transaction, home: Home<'_>, wanted: &Set) -> Result<(), Error> {
-        if wanted.filled == Filled::ByPackets {
+    fn repair_elements(&self, to: &mut Transaction, home: TableId<'_>, wanted: &Set) -> Result<(), Error> {
+        if wanted.filled == ElementSource::ByPackets {
             return Ok(());
         }
         if wanted.timeout != Timeout::Never {
@@ -115,7 +115,7 @@ impl Present for Found {
         let found = self.sets.iter().find(|f| f.name == wanted.name).map_or(&none, |found| &found.elements);
         let raw = raw_elements(&wanted.elements, wanted.key);
         let stays = |element: &RawElement, there: &BTreeMap<Vec<u8>, FoundElement>| {
-            there.get(&element.key).is_some_and(|found| compare::is_same(element.data.as_ref(), found))
+            there.get(&element.key).is_some_and(|found| compare::has_same_data(element.data.as_ref(), found))
         };
         let (staying, into): (Vec<_>, Vec<_>) = raw.into_iter().partition(|e| stays(e, found));
         let staying: BTreeSet<Vec<u8>> = staying.into_iter().map(|element| element.key).collect();
@@ -129,7 +129,7 @@ impl Present for Found {
     }
 }
 
-impl Present for Table {
+impl ExistingTable for Table {
     fn chains(&self) -> impl Iterator<Item = &str> {
         self.chains.iter().map(|chain| chain.name.as_str())
     }
@@ -138,7 +138,7 @@ impl Present for Table {
         self.sets.iter().map(|set| set.name.as_str())
     }
 
-    fn fits(&self, wanted: &Table) -> bool {
+    fn is_compatible_with(&self, wanted: &Table) -> bool {
         let declared = |set: &Set| {
             (set.key, set.size, set.timeout, set.data, set.filled, set.comment.clone(), set.declaration())
         };
@@ -162,11 +162,10 @@ impl Present for Table {
     }
 
     /// Leaves sets alone if packets also add to them, because their elements are not known here.
-    fn repair_elements(&self, to: &mut Transaction, home: Home<'_>, wanted: &Set) -> Result<(), Error> {
-        let Some(present) = self
-            .set(&wanted.name)
-            .filter(|present| wanted.filled == Filled::ByCommits && present.elements != wanted.elements)
-        else {
+    fn repair_elements(&self, to: &mut Transaction, home: TableId<'_>, wanted: &Set) -> Result<(), Error> {
+        let Some(present) = self.set(&wanted.name).filter(|present| {
+            wanted.filled == ElementSource::ByCommits && present.elements != wanted.elements
+        }) else {
             return Ok(());
         };
         let missing = |of: &Set, from: &Set| {

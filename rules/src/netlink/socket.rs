@@ -20,8 +20,8 @@ use nix::{
 use super::{
     Error,
     error::Object,
-    object::Home,
-    transaction::{Finished, Scratch},
+    object::TableId,
+    transaction::{FinishedTransaction, Scratch},
 };
 
 /// Size of the read buffer. Replies arrive in messages of at most 32 KiB.
@@ -42,9 +42,9 @@ pub(crate) struct Socket {
 
 /// Outcome of a dump of kernel objects.
 enum Dump {
-    Whole,
+    Consistent,
     /// A transaction was committed during the dump, so the objects are inconsistent.
-    Torn,
+    Interrupted,
 }
 
 impl Socket {
@@ -115,7 +115,7 @@ impl Socket {
     }
 
     /// Sends a transaction and reads the kernel's replies.
-    pub(super) fn commit(&mut self, transaction: &Finished, what: &str) -> Result<(), Error> {
+    pub(super) fn commit(&mut self, transaction: &FinishedTransaction, what: &str) -> Result<(), Error> {
         let mut attempt = 1;
         loop {
             match self.commit_once(transaction, what) {
@@ -128,7 +128,7 @@ impl Socket {
         }
     }
 
-    fn commit_once(&mut self, transaction: &Finished, what: &str) -> Result<(), Error> {
+    fn commit_once(&mut self, transaction: &FinishedTransaction, what: &str) -> Result<(), Error> {
         self.sequence = transaction.sequences().end;
         self.grow_send_buffer(transaction.buffer.len())?;
         self.send(&transaction.buffer, what)?;
@@ -154,21 +154,21 @@ impl Socket {
             }
         }
         match refused.iter().min_by_key(|(sequence, _)| *sequence) {
-            Some((sequence, errno)) => Err(transaction.refused(*sequence, *errno)),
+            Some((sequence, errno)) => Err(transaction.error_for(*sequence, *errno)),
             None if acknowledged => Ok(()),
-            None if lost => Err(Error::Lost { what: what.into() }),
-            None => Err(Error::NoAnswer { what: what.into() }),
+            None if lost => Err(Error::RepliesLost { what: what.into() }),
+            None => Err(Error::NoReply { what: what.into() }),
         }
     }
 
     /// Queries the kernel for objects and calls `each` with a pointer to each complete reply message. There are
     /// multiple replies if `flags` includes `NLM_F_DUMP`, and otherwise one. Returns `Ok(false)` if the object does not
     /// exist.
-    pub(super) fn ask(
+    pub(super) fn query(
         &mut self,
         what: &str,
         kind: i32,
-        home: Home<'_>,
+        home: TableId<'_>,
         flags: i32,
         fill: impl Fn(*mut libc::nlmsghdr),
         each: &mut dyn FnMut(*const libc::nlmsghdr) -> bool,
@@ -179,8 +179,8 @@ impl Socket {
         let dump = flags & libc::NLM_F_DUMP == libc::NLM_F_DUMP;
         let mut readable = true;
         let there =
-            self.answers(what, Object::Batch, dump, &mut |message| readable &= each(message.start))?;
-        if readable { Ok(there) } else { Err(Error::Unreadable { what: what.into() }) }
+            self.read_replies(what, Object::Batch, dump, &mut |message| readable &= each(message.start))?;
+        if readable { Ok(there) } else { Err(Error::MalformedReply { what: what.into() }) }
     }
 
     /// Requests a dump from another netfilter subsystem and calls `each` with the payload of each reply. The upper byte
@@ -194,11 +194,11 @@ impl Socket {
         each: &mut dyn FnMut(&[u8]),
     ) -> Result<(), Error> {
         self.send_plain(what, kind, libc::NLM_F_DUMP, payload)?;
-        self.answers(what, object, true, &mut |message| each(message.payload)).map(drop)
+        self.read_replies(what, object, true, &mut |message| each(message.payload)).map(drop)
     }
 
     /// Sends a command to the kernel. Returns whether the object it refers to existed.
-    pub(super) fn tell(
+    pub(super) fn send_command(
         &mut self,
         what: &str,
         object: Object,
@@ -206,7 +206,7 @@ impl Socket {
         payload: &[u8],
     ) -> Result<bool, Error> {
         self.send_plain(what, kind, libc::NLM_F_ACK, payload)?;
-        self.answers(what, object, false, &mut |_| {})
+        self.read_replies(what, object, false, &mut |_| {})
     }
 
     fn send_plain(&mut self, what: &str, kind: u16, flags: i32, payload: &[u8]) -> Result<(), Error> {
@@ -227,7 +227,7 @@ impl Socket {
     }
 
     /// Reads the replies to the last request. Returns `false` if the object does not exist.
-    fn answers(
+    fn read_replies(
         &mut self,
         what: &str,
         object: Object,
@@ -236,7 +236,7 @@ impl Socket {
     ) -> Result<bool, Error> {
         let mine = self.sequence;
         let mut done = false;
-        let mut state = Dump::Whole;
+        let mut state = Dump::Consistent;
         let mut refused = None;
         while !done {
             let outcome = receive(&self.socket, &mut self.buffer, |message| {
@@ -244,7 +244,7 @@ impl Socket {
                     return;
                 }
                 if message.flags & NLM_F_DUMP_INTR != 0 {
-                    state = Dump::Torn;
+                    state = Dump::Interrupted;
                 }
                 match i32::from(message.kind) {
                     libc::NLMSG_DONE | libc::NLMSG_ERROR => {
@@ -259,15 +259,15 @@ impl Socket {
             });
             match outcome {
                 Ok(()) => {}
-                Err(Errno::EAGAIN) => return Err(Error::NoAnswer { what: what.into() }),
+                Err(Errno::EAGAIN) => return Err(Error::NoReply { what: what.into() }),
                 Err(errno) => return Err(receive_error(what, errno)),
             }
         }
         match (refused, state) {
             (Some(Errno::ENOENT), _) => Ok(false),
-            (Some(Errno::EINTR), _) | (None, Dump::Torn) => Err(receive_error(what, Errno::EINTR)),
-            (Some(errno), _) => Err(super::error::refused(object, what.into(), errno)),
-            (None, Dump::Whole) => Ok(true),
+            (Some(Errno::EINTR), _) | (None, Dump::Interrupted) => Err(receive_error(what, Errno::EINTR)),
+            (Some(errno), _) => Err(super::error::from_errno(object, what.into(), errno)),
+            (None, Dump::Consistent) => Ok(true),
         }
     }
 

@@ -7,9 +7,9 @@ use nix::errno::Errno;
 
 use super::{
     Error,
-    error::{Object, refused},
+    error::{Object, from_errno},
     keys::raw_elements,
-    object::{self, Home, Owned, RawElement},
+    object::{self, Owned, RawElement, TableId},
 };
 use crate::model::*;
 
@@ -47,7 +47,7 @@ impl Transaction {
 
     /// Recreates the table, discarding its old contents.
     pub(crate) fn replace(&mut self, table: &Table) -> Result<(), Error> {
-        let home = Home::from(table);
+        let home = TableId::from(table);
         let name = format!("table {home}");
         // Add the table first, so that deleting it cannot fail.
         self.table(home, &[], libc::NFT_MSG_NEWTABLE, libc::NLM_F_CREATE, format!("add {name}"))?;
@@ -76,14 +76,14 @@ impl Transaction {
     }
 
     /// Deletes the table.
-    pub(crate) fn delete(&mut self, home: Home<'_>) -> Result<(), Error> {
+    pub(crate) fn delete(&mut self, home: TableId<'_>) -> Result<(), Error> {
         let what = format!("delete table {home}");
         self.table(home, &[], libc::NFT_MSG_DELTABLE, 0, what)
     }
 
     fn table(
         &mut self,
-        home: Home<'_>,
+        home: TableId<'_>,
         userdata: &[u8],
         kind: i32,
         flags: i32,
@@ -93,7 +93,7 @@ impl Transaction {
     }
 
     /// Adds a set without its elements.
-    pub(crate) fn set(&mut self, home: Home<'_>, set: &Set) -> Result<(), Error> {
+    pub(crate) fn set(&mut self, home: TableId<'_>, set: &Set) -> Result<(), Error> {
         self.sets += 1;
         let what = format!("add set {home} {}", set.name);
         self.message(
@@ -107,26 +107,26 @@ impl Transaction {
     }
 
     /// Deletes a set and its elements.
-    pub(crate) fn delete_set(&mut self, home: Home<'_>, set: &str) -> Result<(), Error> {
+    pub(crate) fn delete_set(&mut self, home: TableId<'_>, set: &str) -> Result<(), Error> {
         let what = format!("delete set {home} {set}");
         self.message(Object::Set, what, libc::NFT_MSG_DELSET, home, 0, object::set_named(home, set))
     }
 
     /// Deletes a chain, which must be empty.
-    pub(crate) fn delete_chain(&mut self, home: Home<'_>, chain: &str) -> Result<(), Error> {
+    pub(crate) fn delete_chain(&mut self, home: TableId<'_>, chain: &str) -> Result<(), Error> {
         let what = format!("delete chain {home} {chain}");
         self.message(Object::Chain, what, libc::NFT_MSG_DELCHAIN, home, 0, object::chain_named(home, chain))
     }
 
     /// Adds a chain without its rules.
-    pub(crate) fn chain(&mut self, home: Home<'_>, chain: &Chain) -> Result<(), Error> {
+    pub(crate) fn chain(&mut self, home: TableId<'_>, chain: &Chain) -> Result<(), Error> {
         let mut what = format!("add chain {home} {}", chain.name);
         let mut kind = Object::Chain;
         if let Some(hook) = &chain.hook {
             what += &format!(" ({})", hook.place.to_nft());
             kind = match hook.place {
-                Place::Egress(_) => Object::EgressChain,
-                Place::Ingress(_) => Object::Chain,
+                HookPoint::Egress(_) => Object::EgressChain,
+                HookPoint::Ingress(_) => Object::Chain,
                 _ => Object::InetChain,
             };
         }
@@ -134,7 +134,7 @@ impl Transaction {
     }
 
     /// Appends rules to a chain.
-    pub(crate) fn add_rules(&mut self, home: Home<'_>, chain: &str, rules: &[Rule]) -> Result<(), Error> {
+    pub(crate) fn add_rules(&mut self, home: TableId<'_>, chain: &str, rules: &[Rule]) -> Result<(), Error> {
         for (number, rule) in (1..).zip(rules) {
             let what = format!("add rule {number} of chain {home} {chain}: {}", rule.to_nft());
             let flags = libc::NLM_F_CREATE | libc::NLM_F_APPEND;
@@ -148,13 +148,20 @@ impl Transaction {
     }
 
     /// Removes all rules from a chain.
-    pub(crate) fn flush_chain(&mut self, home: Home<'_>, chain: &str) -> Result<(), Error> {
+    pub(crate) fn flush_chain(&mut self, home: TableId<'_>, chain: &str) -> Result<(), Error> {
         let what = format!("flush chain {home} {chain}");
-        self.message(Object::Rules, what, libc::NFT_MSG_DELRULE, home, 0, object::rules_of(home, Some(chain)))
+        self.message(
+            Object::Rules,
+            what,
+            libc::NFT_MSG_DELRULE,
+            home,
+            0,
+            object::rule_selector(home, Some(chain)),
+        )
     }
 
     /// Adds or removes a chain, with its rules.
-    pub(crate) fn edit_chain(&mut self, home: Home<'_>, edit: &ChainEdit) -> Result<(), Error> {
+    pub(crate) fn edit_chain(&mut self, home: TableId<'_>, edit: &ChainEdit) -> Result<(), Error> {
         match edit {
             ChainEdit::Add(chain) => {
                 self.chain(home, chain)?;
@@ -168,7 +175,7 @@ impl Transaction {
     }
 
     /// Changes a set or map.
-    pub(crate) fn edit(&mut self, home: Home<'_>, edit: &Edit) -> Result<(), Error> {
+    pub(crate) fn edit(&mut self, home: TableId<'_>, edit: &Edit) -> Result<(), Error> {
         if edit.flush {
             self.flush_set(home, &edit.set)?;
         }
@@ -177,14 +184,14 @@ impl Transaction {
     }
 
     /// Removes all elements from a set. Unlike deleting by key, this does not fail for expired elements.
-    pub(crate) fn flush_set(&mut self, home: Home<'_>, set: &str) -> Result<(), Error> {
+    pub(crate) fn flush_set(&mut self, home: TableId<'_>, set: &str) -> Result<(), Error> {
         self.element_message(home, set, "flush", libc::NFT_MSG_DELSETELEM, 0, &[])
     }
 
     /// Adds elements to a set. Elements that already exist are left unchanged.
     pub(crate) fn add_elements(
         &mut self,
-        home: Home<'_>,
+        home: TableId<'_>,
         key: KeyType,
         set: &str,
         elements: &[Element],
@@ -193,7 +200,7 @@ impl Transaction {
     }
 
     /// Like `add_elements`, but for raw elements.
-    pub(crate) fn add_raw(&mut self, home: Home<'_>, set: &str, raw: &[RawElement]) -> Result<(), Error> {
+    pub(crate) fn add_raw(&mut self, home: TableId<'_>, set: &str, raw: &[RawElement]) -> Result<(), Error> {
         for chunk in raw.chunks(ELEMENTS_PER_MESSAGE) {
             let (kind, flags) = (libc::NFT_MSG_NEWSETELEM, libc::NLM_F_CREATE);
             self.element_message(home, set, "add elements to", kind, flags, chunk)?;
@@ -204,7 +211,7 @@ impl Transaction {
     /// Removes elements from a set by key. The transaction fails if any of them does not exist.
     pub(crate) fn remove_elements(
         &mut self,
-        home: Home<'_>,
+        home: TableId<'_>,
         key: KeyType,
         set: &str,
         elements: &[Element],
@@ -215,7 +222,12 @@ impl Transaction {
     }
 
     /// Like `remove_elements`, but for raw elements, which must contain only keys.
-    pub(crate) fn remove_raw(&mut self, home: Home<'_>, set: &str, raw: &[RawElement]) -> Result<(), Error> {
+    pub(crate) fn remove_raw(
+        &mut self,
+        home: TableId<'_>,
+        set: &str,
+        raw: &[RawElement],
+    ) -> Result<(), Error> {
         for chunk in raw.chunks(ELEMENTS_PER_MESSAGE) {
             let kind = libc::NFT_MSG_DELSETELEM;
             self.element_message(home, set, "remove elements from", kind, 0, chunk)?;
@@ -225,7 +237,7 @@ impl Transaction {
 
     fn element_message(
         &mut self,
-        home: Home<'_>,
+        home: TableId<'_>,
         set: &str,
         verb: &str,
         kind: i32,
@@ -245,13 +257,18 @@ impl Transaction {
     ///
     /// Only the last change requests an acknowledgement, because acknowledging every change would overflow the receive
     /// buffer at about 400 messages. Errors are always reported.
-    pub(crate) fn finish(mut self) -> Finished {
+    pub(crate) fn finish(mut self) -> FinishedTransaction {
         if self.steps.len() > 1 {
             set_flag(&mut self.buffer[self.last..], libc::NLM_F_ACK);
         }
         let acknowledged = self.next_sequence().wrapping_sub(1);
         self.frame("end the nf_tables transaction", sys::nftnl_batch_end);
-        Finished { buffer: self.buffer, steps: self.steps, first_sequence: self.first_sequence, acknowledged }
+        FinishedTransaction {
+            buffer: self.buffer,
+            steps: self.steps,
+            first_sequence: self.first_sequence,
+            acknowledged,
+        }
     }
 
     fn next_sequence(&self) -> u32 {
@@ -270,7 +287,7 @@ impl Transaction {
         about: Object,
         what: String,
         kind: i32,
-        home: Home<'_>,
+        home: TableId<'_>,
         flags: i32,
         object: Result<Owned<T>, Error>,
     ) -> Result<(), Error> {
@@ -288,7 +305,7 @@ impl Transaction {
 }
 
 /// A transaction that is ready to be sent.
-pub(crate) struct Finished {
+pub(crate) struct FinishedTransaction {
     pub buffer: Vec<u8>,
     /// Sequence number of the change that is acknowledged if the transaction succeeds.
     pub acknowledged: u32,
@@ -296,17 +313,17 @@ pub(crate) struct Finished {
     steps: Vec<(Object, String)>,
 }
 
-impl Finished {
+impl FinishedTransaction {
     /// Returns the range of sequence numbers that the transaction uses.
     pub(crate) fn sequences(&self) -> Range<u32> {
         self.first_sequence..self.first_sequence.wrapping_add(self.steps.len() as u32)
     }
 
     /// Builds the error for the rejected message with the given sequence number.
-    pub(crate) fn refused(&self, sequence: u32, errno: Errno) -> Error {
+    pub(crate) fn error_for(&self, sequence: u32, errno: Errno) -> Error {
         let n = sequence.wrapping_sub(self.first_sequence) as usize;
         let (object, what) = self.steps.get(n).cloned().unwrap_or((Object::Batch, "commit".into()));
-        refused(object, what, errno)
+        from_errno(object, what, errno)
     }
 }
 

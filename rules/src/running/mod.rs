@@ -1,31 +1,31 @@
 //! Updates to installed rules: slice states, connections on other hosts, and the lease.
 //!
-//! [`crate::wanted`] computes which elements differ and interprets those in the kernel, while [`crate::netlink`] writes
+//! [`crate::desired`] computes which elements differ and interprets those in the kernel, while [`crate::netlink`] writes
 //! and reads them. This is the only module that uses both.
 
-mod counted;
-mod kept;
-mod portions;
-mod probed;
+mod batches;
+mod counters;
+mod persistence;
+mod probes;
 mod readback;
 mod renewal;
-mod sent;
+mod server_traffic;
 
-pub use self::counted::Counted;
-pub use self::kept::{Forwarded, KeptClient};
-pub use self::probed::Probed;
+pub use self::counters::PacketCounts;
+pub use self::persistence::{ForwardedConnections, PersistentClient};
+pub use self::probes::ProbeArrivals;
 pub use self::readback::ReadBack;
 pub use self::renewal::Renewal;
 use crate::{
+    desired::{self, DesiredState},
     model::{ChainEdit, Family},
     netlink::{Error, Netfilter, read},
-    wanted::{self, Wanted},
 };
 
 /// Maximum number of changed elements per transaction. Transactions must be small, because other processes wait for
 /// each one and the kernel allocates a page per element if any process is listening for changes. They must also be few,
 /// because each one makes the kernel examine the maps of all services.
-const AT_ONCE: usize = 16_384;
+const MAX_BATCH_ELEMENTS: usize = 16_384;
 
 impl Netfilter {
     /// Updates slice states and the connections on other hosts, renews the lease, and adds or removes temporary chains,
@@ -43,18 +43,18 @@ impl Netfilter {
     /// `to` replaces it, even if it ends earlier.
     ///
     /// Each lookup sees either all or none of the transaction, but a packet performs several lookups. A packet already
-    /// on its way to the chain of [`SliceState::Heir`](crate::SliceState::Heir) may find that its connection was
-    /// removed from [`Wanted::elsewhere`] together with that state. To avoid this, remove the connections in a later
-    /// update, since nothing else uses them. [`Wanted::just_moved`] does the same for a packet on its way to conntrack.
-    pub fn change(&mut self, from: &Wanted, to: &Wanted) -> Result<(), Error> {
-        let edits = wanted::edits(from, to).map_err(|service| Error::OtherServices { service })?;
+    /// on its way to the chain of [`SliceState::Successor`](crate::SliceState::Heir) may find that its connection was
+    /// removed from [`DesiredState::remote_connections`] together with that state. To avoid this, remove the connections in a later
+    /// update, since nothing else uses them. [`DesiredState::just_moved`] does the same for a packet on its way to conntrack.
+    pub fn change(&mut self, from: &DesiredState, to: &DesiredState) -> Result<(), Error> {
+        let edits = desired::edits(from, to).map_err(|service| Error::ServiceNotInstalled { service })?;
         // Connections on other hosts do not count towards the limit. However many there are, they must change together
         // with their slices.
         let mut edits = edits.into_iter();
         let (mut transactions, mut open, mut elements) = (Vec::new(), edits.next().unwrap_or_default(), 0);
         for of_service in edits {
             let more: usize = of_service.iter().map(|edit| edit.out.len() + edit.into.len()).sum();
-            if elements + more > AT_ONCE {
+            if elements + more > MAX_BATCH_ELEMENTS {
                 transactions.push(std::mem::take(&mut open));
                 elements = 0;
             }
@@ -62,9 +62,9 @@ impl Netfilter {
             elements += more;
         }
         transactions.push(open);
-        let programs = wanted::local_clients::edits(from, to);
-        let chains = wanted::chain_edits(from, to);
-        let (netdev, inet) = (self.home(Family::Netdev), self.home(Family::Inet));
+        let programs = desired::local_clients::edits(from, to);
+        let chains = desired::chain_edits(from, to);
+        let (netdev, inet) = (self.table_id(Family::Netdev), self.table_id(Family::Inet));
         let last = transactions.len() - 1;
         transactions.iter().enumerate().try_for_each(|(n, edits)| {
             let programs = if n == last { programs.as_slice() } else { &[] };
@@ -77,8 +77,8 @@ impl Netfilter {
     }
 
     /// Whether the table that contains the mask has been removed or replaced. This is the cheapest check available.
-    pub fn are_gone(&mut self) -> Result<bool, Error> {
-        let home = self.home(Family::Netdev);
+    pub fn rules_missing(&mut self) -> Result<bool, Error> {
+        let home = self.table_id(Family::Netdev);
         let comment = read::table_userdata(&mut self.socket, home)?;
         Ok(comment.is_none_or(|comment| comment.is_empty()))
     }

@@ -7,12 +7,12 @@ use std::{
 
 use super::renewal;
 use crate::{
-    model::{Family, MacAddr},
-    netlink::{Error, Home, Netfilter, Socket, keys, read},
-    wanted::{
-        EGRESS, ELSEWHERE4, ELSEWHERE6, HOSTS, LEASE, Lease, SLICES, Service, SliceState, Token,
-        kind_and_service,
+    desired::{
+        EGRESS, HOSTS, LEASE, Lease, REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6, SLICES, Service, SliceState,
+        Token, kind_and_service,
     },
+    model::{Family, MacAddr},
+    netlink::{Error, Netfilter, Socket, TableId, keys, read},
 };
 
 /// State of the slices and the lease in the kernel.
@@ -20,7 +20,7 @@ use crate::{
 pub struct ReadBack {
     /// States of all slices that are not foreign, by service name.
     pub services: BTreeMap<String, BTreeMap<u32, SliceState>>,
-    /// Clients whose connections are on other hosts, as in [`Wanted::elsewhere`](crate::Wanted::elsewhere).
+    /// Clients whose connections are on other hosts, as in [`Wanted::remote_connections`](crate::Wanted::elsewhere).
     pub elsewhere: BTreeSet<(IpAddr, u16)>,
     /// The hosts whose delivery probes are let through.
     pub hosts: BTreeSet<MacAddr>,
@@ -34,14 +34,14 @@ impl Netfilter {
     /// Reads the state of each slice, the connections on other hosts, and the remaining lease. Returns `None` if our
     /// rules are not installed.
     pub fn read_back(&mut self) -> Result<Option<ReadBack>, Error> {
-        let home = self.home(Family::Netdev);
-        let (found, moment) = self.steadily(|socket| read_back(socket, home))?;
-        self.commits.known(Some(moment));
+        let home = self.table_id(Family::Netdev);
+        let (found, moment) = self.read_consistent(|socket| read_back(socket, home))?;
+        self.commits.mark_known(Some(moment));
         Ok(found)
     }
 }
 
-fn read_back(socket: &mut Socket, home: Home<'_>) -> Result<Option<ReadBack>, Error> {
+fn read_back(socket: &mut Socket, home: TableId<'_>) -> Result<Option<ReadBack>, Error> {
     if read::table_userdata(socket, home)?.is_none() {
         return Ok(None);
     }
@@ -49,7 +49,7 @@ fn read_back(socket: &mut Socket, home: Home<'_>) -> Result<Option<ReadBack>, Er
     let (mut services, mut elsewhere) = (BTreeMap::new(), BTreeSet::new());
     let mut hosts = BTreeSet::new();
     for set in &sets {
-        if [ELSEWHERE4, ELSEWHERE6].contains(&set.name.as_str()) {
+        if [REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6].contains(&set.name.as_str()) {
             let clients = read::elements(socket, home, &set.name)?;
             elsewhere.extend(clients.keys().filter_map(|key| keys::client(key)));
         }
@@ -58,19 +58,19 @@ fn read_back(socket: &mut Socket, home: Home<'_>) -> Result<Option<ReadBack>, Er
             hosts.extend(found.keys().filter_map(|key| Some(MacAddr(key.as_slice().try_into().ok()?))));
         }
         if let (SLICES, name) = kind_and_service(&set.name) {
-            services.insert(name.to_owned(), slices(socket, home, &Service::everything(name, false))?);
+            services.insert(name.to_owned(), slices(socket, home, &Service::catch_all(name, false))?);
         }
     }
-    let lease = renewal::left(&sets, &read::times(socket, home, LEASE)?);
+    let lease = renewal::remaining_lease(&sets, &read::remaining_timeouts(socket, home, LEASE)?);
     // The token is the only 8-byte comparison in that chain.
-    let token = read::compared(socket, home, EGRESS)?.map(Token::new);
+    let token = read::first_cmp_constant(socket, home, EGRESS)?.map(Token::new);
     Ok(Some(ReadBack { services, elsewhere, hosts, lease, token }))
 }
 
 /// Reads all slices of a service that are not foreign.
 fn slices(
     socket: &mut Socket,
-    home: Home<'_>,
+    home: TableId<'_>,
     service: &Service,
 ) -> Result<BTreeMap<u32, SliceState>, Error> {
     let number = |key: &[u8]| key.first_chunk().map(|b| u32::from_ne_bytes(*b));

@@ -10,15 +10,14 @@ use std::{
 };
 
 use crate::{
+    desired::{
+        DesiredState, LEASE, Lease, Token,
+        lease::{Quantum, edit, frame},
+    },
     model::{Family, MacAddr},
     netlink::{
-        Error, Netfilter, Renewed,
+        Error, Netfilter, Renewed, none_if_interrupted,
         read::{self, FoundSet},
-        uninterrupted,
-    },
-    wanted::{
-        LEASE, Lease, Token, Wanted,
-        lease::{Quantum, edit, frame},
     },
 };
 
@@ -28,30 +27,37 @@ const READ_ATTEMPTS: u32 = 10;
 /// Maps the start time of each quantum in the set to its remaining time in milliseconds.
 type Found = BTreeMap<u64, u64>;
 
-/// The part of [`Wanted`] that is needed to renew the lease.
+/// The part of [`DesiredState`] that is needed to renew the lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Renewal {
-    /// See [`Wanted::lease`].
+    /// See [`DesiredState::lease`].
     pub lease: Option<Lease>,
-    /// See [`Wanted::device`].
-    pub device: String,
-    /// See [`Wanted::device_mac`].
-    pub device_mac: MacAddr,
-    /// See [`Wanted::longest_lease`].
+    /// See [`DesiredState::interface`].
+    pub interface: String,
+    /// See [`DesiredState::interface_mac`].
+    pub interface_mac: MacAddr,
+    /// See [`DesiredState::longest_lease`].
     pub longest_lease: Duration,
-    /// See [`Wanted::token`].
+    /// See [`DesiredState::token`].
     pub token: Token,
     /// VIP to which the agent sends a packet with each renewal. This lets local processes reach a server on this host
     /// that must never be active on two hosts.
-    pub awake_at: Option<IpAddr>,
+    pub keepalive_vip: Option<IpAddr>,
 }
 
-impl From<&Wanted> for Renewal {
-    fn from(wanted: &Wanted) -> Self {
-        let Wanted { lease, device_mac, longest_lease, token, .. } = *wanted;
+impl From<&DesiredState> for Renewal {
+    fn from(wanted: &DesiredState) -> Self {
+        let DesiredState { lease, interface_mac, longest_lease, token, .. } = *wanted;
         let cuts = wanted.services.iter().any(|service| service.cut);
-        let awake_at = wanted.vips.first().copied().filter(|_| cuts);
-        Renewal { lease, device: wanted.device.clone(), device_mac, longest_lease, token, awake_at }
+        let keepalive_vip = wanted.vips.first().copied().filter(|_| cuts);
+        Renewal {
+            lease,
+            interface: wanted.interface.clone(),
+            interface_mac,
+            longest_lease,
+            token,
+            keepalive_vip,
+        }
     }
 }
 
@@ -78,7 +84,7 @@ impl Netfilter {
         }
         self.edit(
             "renew the lease",
-            &[(self.home(Family::Netdev), &[edit(to.lease, to.longest_lease)])],
+            &[(self.table_id(Family::Netdev), &[edit(to.lease, to.longest_lease)])],
             &[],
         )?;
         Ok(Renewed::ByCommit)
@@ -87,15 +93,15 @@ impl Netfilter {
     /// Renews the lease by sending frames, and returns whether it took effect. A second consecutive attempt assumes
     /// that no earlier elements exist.
     fn renew_by_packets(&mut self, to: &Renewal, lease: Lease) -> Result<bool, Error> {
-        let quantum = Quantum::of(to.longest_lease);
-        let all = quantum.all(lease);
-        let stood = std::mem::take(&mut self.frames.stood);
+        let quantum = Quantum::for_lease(to.longest_lease);
+        let all = quantum.range(lease);
+        let stood = std::mem::take(&mut self.frames.known_present);
         let new = all.clone().filter(|n| !stood.contains(n));
         let frames = new.map(|number| frame(to.token, quantum.start(number)));
         // Elements beyond the new end of the lease can only be removed by a transaction.
-        let sent = self.send_frames(&to.device, to.device_mac, frames)?;
+        let sent = self.send_frames(&to.interface, to.interface_mac, frames)?;
         // If other processes commit so often that the set cannot be read, fall back to a transaction.
-        let found = uninterrupted(self.lease_elements())?;
+        let found = none_if_interrupted(self.lease_elements())?;
         let mut expected = all.clone().filter(|n| stood.contains(n)).peekable();
         if let Some(found) = &found
             && expected.peek().is_some()
@@ -103,16 +109,17 @@ impl Netfilter {
         {
             return Err(Error::LeaseRemoved);
         }
-        let stands = sent && found.is_some_and(|found| stand(quantum, lease, &found, now_unix()));
+        let stands =
+            sent && found.is_some_and(|found| is_lease_in_effect(quantum, lease, &found, now_unix()));
         if stands {
-            self.frames.stood = all;
+            self.frames.known_present = all;
         }
         Ok(stands)
     }
 
     /// Ends the lease, so that the kernel immediately stops accepting traffic.
     pub fn drop_lease(&mut self) -> Result<(), Error> {
-        self.edit("end the lease", &[(self.home(Family::Netdev), &[edit(None, Duration::ZERO)])], &[])
+        self.edit("end the lease", &[(self.table_id(Family::Netdev), &[edit(None, Duration::ZERO)])], &[])
     }
 
     /// Returns how much longer the kernel will accept traffic by its own clock, or `None` if it is not accepting any.
@@ -122,9 +129,9 @@ impl Netfilter {
     }
 
     fn lease_elements(&mut self) -> Result<Found, Error> {
-        let (mut attempt, home) = (1, self.home(Family::Netdev));
+        let (mut attempt, home) = (1, self.table_id(Family::Netdev));
         loop {
-            match read::times(&mut self.socket, home, LEASE) {
+            match read::remaining_timeouts(&mut self.socket, home, LEASE) {
                 Err(Error::Receive { source, .. })
                     if source.kind() == std::io::ErrorKind::Interrupted && attempt < READ_ATTEMPTS =>
                 {
@@ -141,8 +148,8 @@ fn now_unix() -> Duration {
 }
 
 /// Whether the kernel will accept traffic until the end of the lease, and no longer.
-fn stand(quantum: Quantum, lease: Lease, found: &Found, now: Duration) -> bool {
-    let all = quantum.all(lease);
+fn is_lease_in_effect(quantum: Quantum, lease: Lease, found: &Found, now: Duration) -> bool {
+    let all = quantum.range(lease);
     // If the wall clock has been set back, elements would expire too early.
     let long_enough = |number: u64, left_ms: u64| {
         now + Duration::from_millis(left_ms + 1) >= Duration::from_nanos(quantum.start(number + 1))
@@ -156,9 +163,9 @@ fn stand(quantum: Quantum, lease: Lease, found: &Found, now: Duration) -> bool {
 
 /// Returns the lease remaining in the kernel, which is the first contiguous run of quanta, or `None` if there is no
 /// lease.
-pub(super) fn left(sets: &[FoundSet], found: &Found) -> Option<Lease> {
+pub(super) fn remaining_lease(sets: &[FoundSet], found: &Found) -> Option<Lease> {
     let longest = sets.iter().find(|set| set.name == LEASE)?.timeout?;
-    let quantum = Quantum::of(Duration::from_millis(longest));
+    let quantum = Quantum::for_lease(Duration::from_millis(longest));
     let numbers: BTreeMap<u64, u64> =
         found.iter().map(|(start, left_ms)| (quantum.number(*start), *left_ms)).collect();
     let (&first, _) = numbers.first_key_value()?;

@@ -3,8 +3,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::common::{frame::*, wire::*, *};
-use onemac_rules::{Affinity, MacAddr, Protocol, Service, SliceState, Wanted, netlink::Netfilter, ruleset};
+use crate::common::{frame::*, link::*, *};
+use onemac_rules::{
+    Affinity, DesiredState, MacAddr, Protocol, Service, SliceState, netlink::Netfilter, ruleset,
+};
 
 const AFFINITIES: [Affinity; 3] = [Affinity::Client, Affinity::Network, Affinity::ClientPort];
 /// The port of the test service, and a port that no service uses.
@@ -95,7 +97,7 @@ fn cases((v4, v6, port): (Ipv4Addr, Ipv6Addr, u16)) -> Vec<Case> {
 }
 
 /// Computes the slice in userspace.
-fn slice_of(affinity: Affinity, case: &Case, wanted: &Wanted) -> u32 {
+fn slice_of(affinity: Affinity, case: &Case, wanted: &DesiredState) -> u32 {
     affinity.slice_of(case.client, case.port, wanted.slices, wanted.seed)
 }
 
@@ -103,8 +105,8 @@ fn slice_of(affinity: Affinity, case: &Case, wanted: &Wanted) -> u32 {
 fn services_with(dns: Option<Affinity>, rest: Affinity) -> Vec<Service> {
     let ports = vec![(Protocol::Udp, PORT_OF_SERVICE), (Protocol::Tcp, PORT_OF_SERVICE)];
     let service =
-        |affinity| Service { ports: Some(ports.clone()), affinity, ..Service::everything("dns", false) };
-    let rest = Service { affinity: rest, ..Service::everything("default", false) };
+        |affinity| Service { ports: Some(ports.clone()), affinity, ..Service::catch_all("dns", false) };
+    let rest = Service { affinity: rest, ..Service::catch_all("default", false) };
     dns.map(service).into_iter().chain([rest]).collect()
 }
 
@@ -122,7 +124,7 @@ fn host_of(service: &str, slice: u32) -> u32 {
     (slice + u32::from(service == "dns")) % HOSTS
 }
 
-fn one_host_takes_each(dns: Option<Affinity>, rest: Affinity, vips: &'static [&'static str]) {
+fn assert_exactly_one_host_accepts(dns: Option<Affinity>, rest: Affinity, vips: &'static [&'static str]) {
     in_namespace(move || {
         let services = services_with(dns, rest);
         let wanted = wanted(vips);
@@ -134,9 +136,9 @@ fn one_host_takes_each(dns: Option<Affinity>, rest: Affinity, vips: &'static [&'
             let own = |service: &str, n| {
                 if host_of(service, n) == host { SliceState::Own } else { SliceState::Foreign }
             };
-            let wanted = Wanted { services: with_states(&services, own), ..wanted.clone() };
+            let wanted = DesiredState { services: with_states(&services, own), ..wanted.clone() };
             netfilter.install(&ruleset(&wanted)).unwrap();
-            let wire = wire.get_or_insert_with(|| Wire::new(&wanted));
+            let wire = wire.get_or_insert_with(|| Link::new(&wanted));
             for n in passed(wire, &cases) {
                 takers[n].push(host);
             }
@@ -161,17 +163,17 @@ fn one_host_takes_each(dns: Option<Affinity>, rest: Affinity, vips: &'static [&'
 fn numbered() -> Vec<Case> {
     let mut cases: Vec<Case> = clients().into_iter().flat_map(cases).collect();
     for (n, case) in (0u16..).zip(&mut cases) {
-        number(&mut case.frame, n);
+        tag_frame(&mut case.frame, n);
     }
     cases
 }
 
-fn send_all<'a>(wire: &mut Wire, cases: impl IntoIterator<Item = &'a Case>) {
+fn send_all<'a>(wire: &mut Link, cases: impl IntoIterator<Item = &'a Case>) {
     wire.send_all(&frames(cases));
 }
 
 /// Returns the indexes of the frames that the rules let through.
-fn passed(wire: &mut Wire, cases: &[Case]) -> Vec<usize> {
+fn passed(wire: &mut Link, cases: &[Case]) -> Vec<usize> {
     wire.passed(&frames(cases))
 }
 
@@ -184,7 +186,7 @@ const BOTH: &[&str] = &["192.0.2.53", "2001:db8::53"];
 #[test]
 #[ignore = "needs root"]
 fn exactly_one_host_accepts_with_one_service() {
-    AFFINITIES.into_iter().for_each(|rest| one_host_takes_each(None, rest, BOTH));
+    AFFINITIES.into_iter().for_each(|rest| assert_exactly_one_host_accepts(None, rest, BOTH));
 }
 
 #[test]
@@ -196,7 +198,7 @@ fn exactly_one_host_accepts_with_two_services() {
         (Affinity::ClientPort, Affinity::Network),
         (Affinity::ClientPort, Affinity::ClientPort),
     ] {
-        one_host_takes_each(Some(dns), rest, BOTH);
+        assert_exactly_one_host_accepts(Some(dns), rest, BOTH);
     }
 }
 
@@ -205,7 +207,7 @@ fn exactly_one_host_accepts_with_two_services() {
 #[ignore = "needs root"]
 fn exactly_one_host_accepts_with_multiple_vips() {
     let vips = &["192.0.2.53", "192.0.2.54", "2001:db8::53", "2001:db8::54"];
-    one_host_takes_each(Some(Affinity::ClientPort), Affinity::Client, vips);
+    assert_exactly_one_host_accepts(Some(Affinity::ClientPort), Affinity::Client, vips);
 }
 
 /// Each relayed packet goes to the new owner of its slice.
@@ -218,9 +220,9 @@ fn relays_packets_to_new_owner_of_their_slice() {
             let to = |slice| if slice % 2 == 0 { PEER } else { OTHER };
             let services = services_with(Some(affinity), affinity);
             let services = with_states(&services, |_, n| SliceState::Relaying(to(n)));
-            let wanted = Wanted { services, ..both() };
+            let wanted = DesiredState { services, ..dual_stack() };
             Netfilter::open().unwrap().install(&ruleset(&wanted)).unwrap();
-            let mut wire = Wire::new(&wanted);
+            let mut wire = Link::new(&wanted);
             let counters = format!(
                 "table netdev relayed {{\nchain far {{\ntype filter hook ingress device \"far\" priority 99;\n\
                  ether daddr {PEER} counter comment \"even\"\nether daddr {OTHER} counter comment \"odd\"\n}}\n}}\n"
@@ -244,7 +246,7 @@ fn relays_packets_to_new_owner_of_their_slice() {
                 expected[odd as usize] += ours.len() as u64;
                 send_all(&mut wire, ours);
                 // The relayed frames reach the far end before this sentinel does.
-                wire.send_and_wait(Way::Out, &ethernet(BROADCAST, SENTINEL_MAC, ETH_TEST, &[0; 46]));
+                wire.send_and_wait(Direction::Out, &ethernet(BROADCAST, SENTINEL_MAC, ETH_TEST, &[0; 46]));
                 assert_eq!(counted(), expected, "{affinity:?}, odd {odd}");
             }
         });
@@ -258,9 +260,10 @@ fn relays_packets_to_new_owner_of_their_slice() {
 fn missing_slice_does_not_fall_back_to_default_service() {
     in_namespace(|| {
         let services = services_with(Some(Affinity::ClientPort), Affinity::Client);
-        let wanted = Wanted { services: with_states(&services, |_, _| SliceState::Own), ..both() };
+        let wanted =
+            DesiredState { services: with_states(&services, |_, _| SliceState::Own), ..dual_stack() };
         Netfilter::open().unwrap().install(&ruleset(&wanted)).unwrap();
-        let mut wire = Wire::new(&wanted);
+        let mut wire = Link::new(&wanted);
         run("nft", &["flush", "map", "netdev", "onemac", "slices_dns"]);
         let cases = numbered();
         let passed = passed(&mut wire, &cases);

@@ -3,7 +3,7 @@
 use crate::common::{in_namespace, nft_load, run};
 use onemac_rules::{
     Protocol,
-    firewall::{Fate, Packet},
+    firewall::{Outcome, Packet},
     netlink::Netfilter,
 };
 
@@ -13,8 +13,8 @@ fn from(address: &str) -> Option<std::net::IpAddr> {
 
 fn packet(protocol: Protocol, port: u16) -> Packet {
     Packet {
-        is_answer: false,
-        device: (2, "eth0".into()),
+        is_reply: false,
+        interface: (2, "eth0".into()),
         from: from("198.51.100.7"),
         to: "192.0.2.53".parse().unwrap(),
         protocol,
@@ -23,19 +23,19 @@ fn packet(protocol: Protocol, port: u16) -> Packet {
     }
 }
 
-fn fate(packet: &Packet) -> Fate {
-    Netfilter::open().unwrap().firewall().unwrap().fate(packet)
+fn fate(packet: &Packet) -> Outcome {
+    Netfilter::open().unwrap().firewall().unwrap().evaluate(packet)
 }
 
-fn dropped_by(chain: &str) -> Fate {
-    Fate::Dropped { by: chain.into() }
+fn dropped_by(chain: &str) -> Outcome {
+    Outcome::Dropped { by: chain.into() }
 }
 
 #[test]
 #[ignore = "needs root"]
 fn evaluates_nft_rules() {
     in_namespace(|| {
-        assert_eq!(fate(&packet(Protocol::Udp, 53)), Fate::Passes, "no firewall at all");
+        assert_eq!(fate(&packet(Protocol::Udp, 53)), Outcome::Passes, "no firewall at all");
         nft_load(
             "table inet filter {
                 set admins { type ipv4_addr; flags interval; elements = { 198.51.100.0/29, 203.0.113.9 } }
@@ -66,22 +66,22 @@ fn evaluates_nft_rules() {
         let closed = || dropped_by("inet filter input");
         let (tcp, udp) = (|port| packet(Protocol::Tcp, port), |port| packet(Protocol::Udp, port));
         for (packet, expected) in [
-            (udp(53), Fate::Passes),
+            (udp(53), Outcome::Passes),
             (tcp(53), closed()),
-            (Packet { device: (3, "eth1".into()), ..udp(53) }, closed()),
-            (Packet { device: (3, "wg0".into()), ..tcp(53) }, Fate::Passes),
-            (tcp(22), Fate::Passes),
-            (Packet { from: None, ..tcp(22) }, Fate::Unknown),
+            (Packet { interface: (3, "eth1".into()), ..udp(53) }, closed()),
+            (Packet { interface: (3, "wg0".into()), ..tcp(53) }, Outcome::Passes),
+            (tcp(22), Outcome::Passes),
+            (Packet { from: None, ..tcp(22) }, Outcome::Unknown),
             (Packet { from: None, ..tcp(23) }, closed()),
             (Packet { from: from("198.51.100.8"), ..tcp(22) }, closed()),
-            (Packet { from: from("203.0.113.9"), ..tcp(22) }, Fate::Passes),
-            (tcp(443), Fate::Passes),
-            (tcp(8010), Fate::Passes),
+            (Packet { from: from("203.0.113.9"), ..tcp(22) }, Outcome::Passes),
+            (tcp(443), Outcome::Passes),
+            (tcp(8010), Outcome::Passes),
             (tcp(8011), closed()),
-            (udp(7946), Fate::Passes),
+            (udp(7946), Outcome::Passes),
             (Packet { tracked: false, ..udp(7946) }, closed()),
-            (tcp(9000), Fate::Unknown),
-            (tcp(9001), Fate::Unknown),
+            (tcp(9000), Outcome::Unknown),
+            (tcp(9001), Outcome::Unknown),
             (tcp(25), closed()),
         ] {
             assert_eq!(fate(&packet), expected, "{packet:?}");
@@ -111,17 +111,17 @@ fn evaluates_iptables_rules() {
         let closed = || dropped_by("ip filter INPUT");
         let (tcp, udp) = (|port| packet(Protocol::Tcp, port), |port| packet(Protocol::Udp, port));
         for (packet, expected) in [
-            (udp(53), Fate::Passes),
+            (udp(53), Outcome::Passes),
             (tcp(53), closed()),
-            (tcp(443), Fate::Passes),
-            (tcp(8005), Fate::Passes),
+            (tcp(443), Outcome::Passes),
+            (tcp(8005), Outcome::Passes),
             (tcp(444), closed()),
-            (udp(7946), Fate::Passes),
+            (udp(7946), Outcome::Passes),
             (Packet { tracked: false, ..udp(7946) }, closed()),
             (tcp(25), closed()),
-            (tcp(22), Fate::Passes),
+            (tcp(22), Outcome::Passes),
             (Packet { from: from("203.0.113.1"), ..tcp(22) }, closed()),
-            (tcp(9000), Fate::Unknown),
+            (tcp(9000), Outcome::Unknown),
         ] {
             assert_eq!(fate(&packet), expected, "{packet:?}");
         }
@@ -145,11 +145,11 @@ fn evaluates_output_rules_for_replies() {
             &[],
         )
         .unwrap();
-        let answer = |tracked, port| Packet { is_answer: true, tracked, ..packet(Protocol::Udp, port) };
-        assert_eq!(fate(&answer(true, 53)), Fate::Passes);
+        let answer = |tracked, port| Packet { is_reply: true, tracked, ..packet(Protocol::Udp, port) };
+        assert_eq!(fate(&answer(true, 53)), Outcome::Passes);
         assert_eq!(fate(&answer(false, 53)), dropped_by("inet filter output"));
-        assert_eq!(fate(&answer(false, 5300)), Fate::Passes);
-        assert_eq!(fate(&packet(Protocol::Udp, 53)), Fate::Passes, "the question itself");
+        assert_eq!(fate(&answer(false, 5300)), Outcome::Passes);
+        assert_eq!(fate(&packet(Protocol::Udp, 53)), Outcome::Passes, "the question itself");
     });
 }
 

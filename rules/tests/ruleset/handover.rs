@@ -20,27 +20,27 @@ use nix::libc;
 use onemac_rules::{MacAddr, SliceState};
 
 /// Timeout for any step, generous enough for a heavily loaded machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay between steps, long enough for many packets to be sent.
 const STEP: Duration = Duration::from_millis(150);
 
 /// The hosts that replied to each numbered datagram.
-type Answers = BTreeMap<u64, Vec<u8>>;
+type Replies = BTreeMap<u64, Vec<u8>>;
 
 /// Sends numbered datagrams from several addresses until `stop` is set, then waits for the replies.
-fn datagrams(stop: &AtomicBool) -> Answers {
+fn datagrams(stop: &AtomicBool) -> Replies {
     let addresses = (0..4).flat_map(|n| [client4(n), client6(n)]);
     let sockets: Vec<UdpSocket> = addresses
         .map(|from| {
             let socket = UdpSocket::bind(SocketAddr::new(from, 0)).unwrap();
-            roomy(&socket);
+            enlarge_receive_buffer(&socket);
             socket.connect(vip(from)).unwrap();
             socket.set_nonblocking(true).unwrap();
             socket
         })
         .collect();
-    let mut answers = Answers::new();
-    let hear = |answers: &mut Answers| {
+    let mut answers = Replies::new();
+    let hear = |answers: &mut Replies| {
         for socket in &sockets {
             let mut buffer = [0; 64];
             while let Ok(len) = socket.recv(&mut buffer) {
@@ -60,7 +60,7 @@ fn datagrams(stop: &AtomicBool) -> Answers {
         thread::sleep(Duration::from_millis(1));
     }
     // Wait for replies that are still in flight, and for any unexpected duplicates.
-    let patience = Instant::now() + PATIENCE;
+    let patience = Instant::now() + TIMEOUT;
     while answers.values().any(Vec::is_empty) && Instant::now() < patience {
         hear(&mut answers);
         thread::sleep(Duration::from_millis(10));
@@ -71,7 +71,7 @@ fn datagrams(stop: &AtomicBool) -> Answers {
 }
 
 /// Returns the number of segments that the connection has retransmitted, including SYNs.
-fn sent_again(stream: &TcpStream) -> u32 {
+fn retransmissions(stream: &TcpStream) -> u32 {
     // SAFETY: all fields are integers, for which zero is a valid value.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
     let mut len = size_of_val(&info) as libc::socklen_t;
@@ -97,15 +97,15 @@ struct Connection {
 impl Connection {
     /// Opens a connection, and panics if the first SYN is not answered.
     fn open(from: IpAddr) -> Self {
-        let this = Self::open_patiently(from);
+        let this = Self::open_allowing_retries(from);
         // The kernel answers a SYN itself, so even a busy machine does not delay the reply by a second.
-        assert_eq!(sent_again(&this.stream), 0, "{from}: the SYN was not answered");
+        assert_eq!(retransmissions(&this.stream), 0, "{from}: the SYN was not answered");
         this
     }
 
-    fn open_patiently(from: IpAddr) -> Self {
+    fn open_allowing_retries(from: IpAddr) -> Self {
         let mut stream = connect(SocketAddr::new(from, 0)).unwrap_or_else(|e| panic!("{from}: {e}"));
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
         let mut host = [0];
         stream.read_exact(&mut host).unwrap_or_else(|e| panic!("{from}: {e}"));
@@ -122,7 +122,7 @@ impl Connection {
 }
 
 /// Opens connections one after another until `stop` is set. Returns the hosts that accepted them.
-fn newcomers(stop: &AtomicBool) -> Vec<u8> {
+fn open_connections(stop: &AtomicBool) -> Vec<u8> {
     let mut hosts = Vec::new();
     let mut n = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -138,12 +138,12 @@ fn newcomers(stop: &AtomicBool) -> Vec<u8> {
 }
 
 /// A background thread that runs in the client's namespace until the end of the test.
-struct Crowd<T> {
+struct BackgroundClient<T> {
     stop: Arc<AtomicBool>,
     thread: thread::JoinHandle<T>,
 }
 
-impl<T: Send + 'static> Crowd<T> {
+impl<T: Send + 'static> BackgroundClient<T> {
     fn start(lab: &Lab, job: impl FnOnce(&AtomicBool) -> T + Send + 'static) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let told = Arc::clone(&stop);
@@ -161,7 +161,7 @@ impl<T: Send + 'static> Crowd<T> {
 const A: u8 = 0xa;
 const B: u8 = 0xb;
 
-fn judge(answers: &Answers) {
+fn check_replies(answers: &Replies) {
     let wrong: Vec<_> = answers.iter().filter(|(_, hosts)| hosts.len() != 1).collect();
     assert!(wrong.is_empty(), "{} of {}: {wrong:?}", wrong.len(), answers.len());
     let hosts: Vec<u8> = answers.values().map(|hosts| hosts[0]).collect();
@@ -173,7 +173,7 @@ fn judge(answers: &Answers) {
     );
 }
 
-fn switch_learned_nothing_wrong(lab: &Lab) {
+fn check_switch_fdb(lab: &Lab) {
     let learned = lab.learned();
     let of = |mac: MacAddr| -> Vec<&str> {
         learned.iter().filter(|(m, _)| *m == mac.to_string()).map(|(_, port)| port.as_str()).collect()
@@ -190,7 +190,7 @@ fn handover_preserves_datagrams_and_connections() {
     // These connections are opened to A and must stay there.
     let rounds = Arc::new(AtomicU32::new(0));
     let done = Arc::clone(&rounds);
-    let living = Crowd::start(&lab, move |stop| {
+    let living = BackgroundClient::start(&lab, move |stop| {
         let addresses = (0..8).flat_map(|n| [client4(n), client6(n)]);
         let mut connections: Vec<Connection> = addresses.map(Connection::open).collect();
         while !stop.load(Ordering::Relaxed) {
@@ -200,43 +200,43 @@ fn handover_preserves_datagrams_and_connections() {
         }
         connections.iter().map(|c| c.host).collect::<Vec<_>>()
     });
-    let patience = Instant::now() + PATIENCE;
+    let patience = Instant::now() + TIMEOUT;
     while rounds.load(Ordering::Relaxed) == 0 {
         assert!(Instant::now() < patience && !living.thread.is_finished(), "no connections to A");
         thread::sleep(Duration::from_millis(1));
     }
-    let newcomers = Crowd::start(&lab, newcomers);
-    let datagrams = Crowd::start(&lab, datagrams);
+    let newcomers = BackgroundClient::start(&lab, open_connections);
+    let datagrams = BackgroundClient::start(&lab, datagrams);
     thread::sleep(STEP);
     hand_over(&mut lab, SliceState::Moving, SliceState::Shared);
     let before = rounds.load(Ordering::Relaxed);
     thread::sleep(STEP);
-    judge(&datagrams.end());
+    check_replies(&datagrams.end());
     let hosts = newcomers.end();
     assert_eq!((hosts.first(), hosts.last()), (Some(&A), Some(&B)));
     assert!(hosts.is_sorted(), "from A to B, and not back: {hosts:?}");
     println!("{} new connections, {} of them by B", hosts.len(), hosts.iter().filter(|h| **h == B).count());
-    let patience = Instant::now() + PATIENCE;
+    let patience = Instant::now() + TIMEOUT;
     while rounds.load(Ordering::Relaxed) < before + 10 {
         assert!(Instant::now() < patience && !living.thread.is_finished(), "they do not go on");
         thread::sleep(Duration::from_millis(1));
     }
     assert_eq!(living.end(), [A; 16]);
-    switch_learned_nothing_wrong(&lab);
+    check_switch_fdb(&lab);
 }
 
 /// Moves all slices from A to B one step at a time. `a` and `b` are the final states on the two hosts.
 fn hand_over(lab: &mut Lab, a: SliceState, b: SliceState) {
     let b_mac = lab.b.mac;
-    lab.b.becomes(SliceState::Incoming);
+    lab.b.set_state(SliceState::Incoming);
     thread::sleep(STEP);
-    lab.a.becomes(SliceState::Relaying(b_mac));
+    lab.a.set_state(SliceState::Relaying(b_mac));
     thread::sleep(STEP);
-    lab.b.becomes(SliceState::Taking);
+    lab.b.set_state(SliceState::Taking);
     thread::sleep(STEP);
-    lab.a.becomes(a);
+    lab.a.set_state(a);
     thread::sleep(STEP);
-    lab.b.becomes(b);
+    lab.b.set_state(b);
     thread::sleep(STEP);
 }
 
@@ -244,11 +244,11 @@ fn hand_over(lab: &mut Lab, a: SliceState, b: SliceState) {
 #[ignore = "needs root"]
 fn untracked_handover_has_no_loss_or_duplicates() {
     let mut lab = Lab::new(false);
-    let datagrams = Crowd::start(&lab, datagrams);
+    let datagrams = BackgroundClient::start(&lab, datagrams);
     thread::sleep(STEP);
     hand_over(&mut lab, SliceState::Foreign, SliceState::Own);
-    judge(&datagrams.end());
-    switch_learned_nothing_wrong(&lab);
+    check_replies(&datagrams.end());
+    check_switch_fdb(&lab);
     for host in [&lab.a, &lab.b] {
         let path = "/proc/sys/net/netfilter/nf_conntrack_count";
         let count = host.netns.run(move || std::fs::read_to_string(path).unwrap_or("0".into()));
@@ -262,10 +262,10 @@ fn untracked_handover_has_no_loss_or_duplicates() {
 #[ignore = "needs root"]
 fn reinstalling_rules_loses_no_packets() {
     let mut lab = Lab::new(true);
-    let newcomers = Crowd::start(&lab, newcomers);
-    let datagrams = Crowd::start(&lab, datagrams);
+    let newcomers = BackgroundClient::start(&lab, open_connections);
+    let datagrams = BackgroundClient::start(&lab, datagrams);
     for state in [SliceState::Own, SliceState::Shared] {
-        lab.a.becomes(state);
+        lab.a.set_state(state);
         for round in 0..40 {
             lab.a.reinstall(round % 2 == 1);
             thread::sleep(Duration::from_millis(5));
@@ -296,7 +296,7 @@ fn half_open_connections_complete_on_either_host() {
         let opening = lab.client.run(|| {
             let open = |from: IpAddr| {
                 thread::spawn(move || {
-                    let mut connection = Connection::open_patiently(from);
+                    let mut connection = Connection::open_allowing_retries(from);
                     connection.ping();
                     connection.host
                 })
@@ -307,8 +307,8 @@ fn half_open_connections_complete_on_either_host() {
             |host: &Host| host.netns.run(|| run("ss", &["-Htn", "state", "syn-recv"]).lines().count());
         wait_until(|| half_open(&lab.a) == 2);
         let b_mac = lab.b.mac;
-        lab.b.becomes(SliceState::Incoming);
-        lab.a.becomes(SliceState::Relaying(b_mac));
+        lab.b.set_state(SliceState::Incoming);
+        lab.a.set_state(SliceState::Relaying(b_mac));
         lab.client.run(|| run("nft", &["delete", "table", "inet", "deaf"]));
         let hosts = opening.map(|thread| thread.join().unwrap());
         if answers_again == 0 {
@@ -327,8 +327,8 @@ fn icmp_errors_reach_connection_host_during_move() {
     let mut lab = Lab::new(true);
     let clients = [client4(1), client6(1)];
     let mut connections = lab.client.run(move || clients.map(Connection::open));
-    lab.b.becomes(SliceState::Shared);
-    lab.a.becomes(SliceState::Moving);
+    lab.b.set_state(SliceState::Shared);
+    lab.a.set_state(SliceState::Moving);
     let heard = |host: &Host| {
         host.netns.run(|| {
             let count = |file: &str, name: &str| -> u64 {
@@ -337,13 +337,13 @@ fn icmp_errors_reach_connection_host_during_move() {
                 line.split_whitespace().last().unwrap().parse().unwrap()
             };
             // Count ICMPv6 "packet too big" and ICMP type 3 messages.
-            [count("snmp6", "Icmp6InPktTooBigs"), unreachable_heard()]
+            [count("snmp6", "Icmp6InPktTooBigs"), unreachable_received()]
         })
     };
     let ports: Vec<u16> = connections.iter().map(|c| c.stream.local_addr().unwrap().port()).collect();
     let before = heard(&lab.a);
     lab.client.run(move || {
-        let wire = onemac_testkit::Injector::open_here(DEVICE).unwrap();
+        let wire = onemac_testkit::Injector::open_in_current_netns(INTERFACE).unwrap();
         let (IpAddr::V4(client4), IpAddr::V6(client6)) = (clients[0], clients[1]) else { panic!() };
         let from_vip = |port: u16| [&PORT.to_be_bytes()[..], &port.to_be_bytes(), &[0; 16]].concat();
         let quoted = ip4(VIP4, client4, TCP, 0, &from_vip(ports[0]));
@@ -358,7 +358,7 @@ fn icmp_errors_reach_connection_host_during_move() {
 }
 
 /// Returns the number of ICMP type 3 messages received in the current thread's namespace.
-fn unreachable_heard() -> u64 {
+fn unreachable_received() -> u64 {
     let text = std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap();
     let mut lines = text.lines().filter(|l| l.starts_with("Icmp: "));
     let (names, values) = (lines.next().unwrap(), lines.next().unwrap());

@@ -11,7 +11,7 @@ use std::{
 use crate::common::*;
 use nix::{errno::Errno, libc};
 use onemac_rules::{
-    Affinity, Lease, MacAddr, Probes, Protocol, Service, SliceState, Wanted,
+    Affinity, DesiredState, Lease, MacAddr, Probes, Protocol, Service, SliceState,
     netlink::{Error, Netfilter},
     ruleset, sysctl,
 };
@@ -25,10 +25,10 @@ fn text_and_netlink_install_identical_rules() {
     for (name, mut wanted) in golden_cases() {
         // The lease must not expire before it is listed, even on a heavily loaded machine.
         wanted.lease = wanted.lease.map(|_| lease());
-        wanted.longest_lease = LONGEST;
+        wanted.longest_lease = MAX_LEASE;
         in_namespace(move || {
-            make_devices(&wanted);
-            agree(name, &wanted);
+            create_interfaces(&wanted);
+            assert_text_matches_netlink(name, &wanted);
         });
     }
 }
@@ -38,13 +38,13 @@ proptest! {
 
     #[test]
     #[ignore = "needs root"]
-    fn text_and_netlink_match_for_random_states(wanted in any_wanted()) {
+    fn text_and_netlink_match_for_random_states(wanted in any_desired_state()) {
         in_namespace(move || {
-            if wanted.device != DEVICE {
-                run("ip", &["link", "set", DEVICE, "down"]);
-                run("ip", &["link", "set", DEVICE, "name", &wanted.device]);
+            if wanted.interface != INTERFACE {
+                run("ip", &["link", "set", INTERFACE, "down"]);
+                run("ip", &["link", "set", INTERFACE, "name", &wanted.interface]);
             }
-            agree("a random case", &wanted);
+            assert_text_matches_netlink("a random case", &wanted);
         });
     }
 
@@ -52,25 +52,25 @@ proptest! {
     /// which can happen because an untracked cluster has no connection list and fewer slice states.
     #[test]
     #[ignore = "needs root"]
-    fn any_state_change_is_one_transaction(former in any_wanted(), wanted in any_wanted(), kept in any::<[bool; 7]>()) {
+    fn any_state_change_is_one_transaction(former in any_desired_state(), wanted in any_desired_state(), kept in any::<[bool; 7]>()) {
         in_namespace(move || {
             // Keep some values unchanged.
             let keep = |n: usize| kept[n];
-            let wanted = Wanted {
-                device: DEVICE.into(),
-                device_mac: if keep(0) { former.device_mac } else { wanted.device_mac },
+            let wanted = DesiredState {
+                interface: INTERFACE.into(),
+                interface_mac: if keep(0) { former.interface_mac } else { wanted.interface_mac },
                 second_mask: false,
                 cluster_mac: if keep(1) { former.cluster_mac } else { wanted.cluster_mac },
                 vips: if keep(2) { former.vips.clone() } else { wanted.vips },
                 slices: if keep(3) { former.slices } else { wanted.slices },
                 seed: if keep(4) { former.seed } else { wanted.seed },
                 services: if keep(5) { former.services.clone() } else { wanted.services },
-                elsewhere: if keep(6) { former.elsewhere.clone() } else { wanted.elsewhere },
-                inside: wanted.inside,
+                remote_connections: if keep(6) { former.remote_connections.clone() } else { wanted.remote_connections },
+                internal_interfaces: wanted.internal_interfaces,
                 lease: wanted.lease,
                 ..former.clone()
             };
-            let former = Wanted { device: DEVICE.into(), ..former };
+            let former = DesiredState { interface: INTERFACE.into(), ..former };
             let mut netfilter = Netfilter::open().unwrap();
             netfilter.install(&ruleset(&former)).unwrap();
             let before = netfilter.generation().unwrap();
@@ -80,11 +80,11 @@ proptest! {
             let transactions = netfilter.generation().unwrap() - before;
             assert_eq!(transactions, u32::from(differs), "transactions");
             assert_eq!(netfilter.verify(&ruleset(&wanted)).unwrap(), []);
-            assert!(!netfilter.disturbed().unwrap());
+            assert!(!netfilter.needs_verification().unwrap());
 
             // Revert to the former state without reading the kernel's tables.
-            if netfilter.turn(&ruleset(&wanted), &ruleset(&former)).unwrap() {
-                assert!(!netfilter.disturbed().unwrap());
+            if netfilter.update(&ruleset(&wanted), &ruleset(&former)).unwrap() {
+                assert!(!netfilter.needs_verification().unwrap());
                 assert_eq!(netfilter.verify(&ruleset(&former)).unwrap(), []);
             } else {
                 assert_eq!(netfilter.verify(&ruleset(&wanted)).unwrap(), [], "it was not to be touched");
@@ -93,7 +93,7 @@ proptest! {
     }
 }
 
-fn any_wanted() -> impl Strategy<Value = Wanted> {
+fn any_desired_state() -> impl Strategy<Value = DesiredState> {
     let vip = prop_oneof![
         any::<[u8; 4]>().prop_map(IpAddr::from),
         any::<[u8; 16]>().prop_map(IpAddr::from),
@@ -128,24 +128,24 @@ fn any_wanted() -> impl Strategy<Value = Wanted> {
                 vips,
                 slices,
                 (which, tracked, more),
-                (lease, elsewhere, inside),
-            )| Wanted {
+                (lease, remote_connections, internal_interfaces),
+            )| DesiredState {
                 table: onemac_rules::TABLE,
-                inside,
+                internal_interfaces,
                 just_moved: seed % 3 == 0,
                 serves_directors: which & 32 == 0,
-                test_clients: elsewhere.iter().take(2).map(|(client, _)| *client).collect(),
+                test_clients: remote_connections.iter().take(2).map(|(client, _)| *client).collect(),
                 probes: (which & 8 == 0).then(|| Probes {
                     port: seed as u16,
                     hosts: [MacAddr(cluster_mac)].into(),
                     traced: seed % 2 == 0,
                 }),
-                gossip: elsewhere.first().map(|&end| SocketAddr::from(end)),
-                device: device.into(),
-                device_mac: device_mac.into(),
+                gossip: remote_connections.first().map(|&end| SocketAddr::from(end)),
+                interface: device.into(),
+                interface_mac: device_mac.into(),
                 indexes: Default::default(),
                 prefixes: Default::default(),
-                shared: "onemac0".into(),
+                macvlan: "onemac0".into(),
                 second_mask: false,
                 cluster_mac: cluster_mac.into(),
                 vips,
@@ -157,7 +157,7 @@ fn any_wanted() -> impl Strategy<Value = Wanted> {
                     .skip(more)
                     .map(|service| Service {
                         slices: (0..slices)
-                            .map(|n| (n, EACH[which.rotate_left(n) as usize % EACH.len()]))
+                            .map(|n| (n, ALL_STATES[which.rotate_left(n) as usize % ALL_STATES.len()]))
                             .collect(),
                         tracked: tracked && (which & 1 == 0 || service.name != "web"),
                         datagrams_tracked: which & 6 == 6 && service.name != "web",
@@ -169,7 +169,7 @@ fn any_wanted() -> impl Strategy<Value = Wanted> {
                 forwards: if more == 0 && which & 16 == 0 { forwards() } else { Vec::new() },
                 connections: 0,
                 gateway: None,
-                elsewhere,
+                remote_connections,
                 lease,
                 longest_lease: Duration::from_secs(1 << 23),
                 token: token(),
@@ -177,7 +177,7 @@ fn any_wanted() -> impl Strategy<Value = Wanted> {
         )
 }
 
-fn agree(name: &str, wanted: &Wanted) {
+fn assert_text_matches_netlink(name: &str, wanted: &DesiredState) {
     let rules = ruleset(wanted);
     let mut netfilter = Netfilter::open().unwrap();
     nft_load(&rules.to_nft(), &[]).unwrap_or_else(|e| panic!("{name}: nft refuses the text: {e}"));
@@ -211,11 +211,14 @@ fn foreign_tables_are_untouched() {
         let mut netfilter = Netfilter::open().unwrap();
         assert!(!netfilter.exists().unwrap());
         assert!(!netfilter.remove().unwrap(), "there was nothing of ours");
-        netfilter.install(&ruleset(&both())).unwrap();
-        netfilter.install(&ruleset(&Wanted { seed: 1, ..both() })).unwrap();
-        let other = Wanted { seed: 1, ..both() };
-        let to =
-            Wanted { services: vec![other.services[0].owning([1])], elsewhere: elsewhere(), ..other.clone() };
+        netfilter.install(&ruleset(&dual_stack())).unwrap();
+        netfilter.install(&ruleset(&DesiredState { seed: 1, ..dual_stack() })).unwrap();
+        let other = DesiredState { seed: 1, ..dual_stack() };
+        let to = DesiredState {
+            services: vec![other.services[0].owning([1])],
+            remote_connections: remote_connections(),
+            ..other.clone()
+        };
         netfilter.change(&other, &to).unwrap();
         netfilter.drop_lease().unwrap();
         assert!(netfilter.exists().unwrap());
@@ -237,7 +240,9 @@ fn installs_lease_of_any_length() {
         let mut netfilter = Netfilter::open().unwrap();
         for ms in [249, 250, 251, 333, 1001, 59_999] {
             let longest_lease = Duration::from_millis(ms);
-            netfilter.install(&ruleset(&Wanted { longest_lease, lease: None, ..both() })).unwrap();
+            netfilter
+                .install(&ruleset(&DesiredState { longest_lease, lease: None, ..dual_stack() }))
+                .unwrap();
         }
     });
 }
@@ -252,8 +257,8 @@ fn install_replaces_stale_table() {
                     \t\tgoto old\n\t}\n}\n";
         nft_load(left, &[]).unwrap();
         let mut netfilter = Netfilter::open().unwrap();
-        netfilter.install(&ruleset(&both())).unwrap();
-        assert_eq!(netfilter.verify(&ruleset(&both())).unwrap(), []);
+        netfilter.install(&ruleset(&dual_stack())).unwrap();
+        assert_eq!(netfilter.verify(&ruleset(&dual_stack())).unwrap(), []);
     });
 }
 
@@ -265,9 +270,9 @@ fn removes_unneeded_tables() {
         let without_v4 = wanted(&["2001:db8::53"]);
         let mut netfilter = Netfilter::open().unwrap();
         for (wanted, tables) in [
-            (both(), "table netdev onemac\ntable inet onemac\ntable arp onemac\n"),
+            (dual_stack(), "table netdev onemac\ntable inet onemac\ntable arp onemac\n"),
             (without_v4, "table netdev onemac\ntable inet onemac\n"),
-            (both(), "table netdev onemac\ntable inet onemac\ntable arp onemac\n"),
+            (dual_stack(), "table netdev onemac\ntable inet onemac\ntable arp onemac\n"),
         ] {
             let before = netfilter.generation().unwrap();
             netfilter.install(&ruleset(&wanted)).unwrap();
@@ -285,11 +290,11 @@ fn large_ruleset_installs_in_one_transaction() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         let (_, base) = golden_cases().pop().unwrap();
-        let largest = Wanted { slices: 4096, services: vec![everything().owning(0..4096)], ..base };
+        let largest = DesiredState { slices: 4096, services: vec![catch_all().owning(0..4096)], ..base };
         let relayed = (0..4096).map(|n| (n, SliceState::Relaying(PEER)));
-        let relayed = Service { slices: relayed.collect(), ..everything() };
-        let relayed = Wanted { services: vec![relayed], ..largest.clone() };
-        let nothing = serving(&largest, [everything()]);
+        let relayed = Service { slices: relayed.collect(), ..catch_all() };
+        let relayed = DesiredState { services: vec![relayed], ..largest.clone() };
+        let nothing = with_services(&largest, [catch_all()]);
         let held = |netfilter: &mut Netfilter| netfilter.read_back().unwrap().unwrap().services;
         netfilter.install(&ruleset(&largest)).unwrap();
         assert_eq!(held(&mut netfilter)["default"], largest.services[0].slices);
@@ -303,13 +308,13 @@ fn large_ruleset_installs_in_one_transaction() {
 
         let started = Instant::now();
         for _ in 0..100 {
-            netfilter.renew(&Wanted { lease: Some(lease()), ..largest.clone() }).unwrap();
+            netfilter.renew(&DesiredState { lease: Some(lease()), ..largest.clone() }).unwrap();
         }
         println!("one renewal beside 4,096 slices: {:?} on average", started.elapsed() / 100);
 
         let before = netfilter.generation().unwrap();
         let vips = (0..20_000u128).map(|n| IpAddr::V6(Ipv6Addr::from((0x2001_0db8 << 96) | n))).collect();
-        let beyond = Wanted { vips, ..largest };
+        let beyond = DesiredState { vips, ..largest };
         netfilter.install(&ruleset(&beyond)).unwrap();
         assert_eq!(netfilter.verify(&ruleset(&beyond)).unwrap(), []);
         assert_eq!(netfilter.generation().unwrap(), before + 1, "more than one transaction");
@@ -324,13 +329,13 @@ fn large_slice_change_uses_few_transactions() {
         let mut netfilter = Netfilter::open().unwrap();
         let named = |n: u16| Service {
             ports: Some(vec![(Protocol::Tcp, n)]),
-            ..Service::everything(&format!("s{n}"), true)
+            ..Service::catch_all(&format!("s{n}"), true)
         };
-        let services: Vec<Service> = (1..=8).map(named).chain([everything()]).collect();
-        let nothing = Wanted { slices: 4096, services, lease: None, ..both() };
+        let services: Vec<Service> = (1..=8).map(named).chain([catch_all()]).collect();
+        let nothing = DesiredState { slices: 4096, services, lease: None, ..dual_stack() };
         let owning = |slices: u32| {
             let services = nothing.services.iter().map(|service| service.owning(0..slices)).collect();
-            Wanted { services, ..nothing.clone() }
+            DesiredState { services, ..nothing.clone() }
         };
         netfilter.install(&ruleset(&nothing)).unwrap();
         let mut from = nothing.clone();
@@ -351,10 +356,10 @@ fn large_slice_change_uses_few_transactions() {
 #[ignore = "needs root"]
 fn changes_succeed_during_concurrent_commits() {
     in_namespace(|| {
-        let mut wanted = both();
+        let mut wanted = dual_stack();
         let mut netfilter = Netfilter::open().unwrap();
         netfilter.install(&ruleset(&wanted)).unwrap();
-        assert!(!netfilter.disturbed().unwrap());
+        assert!(!netfilter.needs_verification().unwrap());
 
         let stop = AtomicBool::new(false);
         thread::scope(|scope| {
@@ -370,9 +375,11 @@ fn changes_succeed_during_concurrent_commits() {
             for n in 0..300u64 {
                 let slice = (n % 64) as u32;
                 let mut to = wanted.clone();
-                to.services[0].slices.insert(slice, EACH[n as usize % EACH.len()]);
-                to.elsewhere =
-                    elsewhere().into_iter().filter(|(_, port)| u64::from(*port) % 3 == n % 3).collect();
+                to.services[0].slices.insert(slice, ALL_STATES[n as usize % ALL_STATES.len()]);
+                to.remote_connections = remote_connections()
+                    .into_iter()
+                    .filter(|(_, port)| u64::from(*port) % 3 == n % 3)
+                    .collect();
                 to.lease = Some(lease());
                 netfilter.change(&wanted, &to).unwrap_or_else(|e| panic!("change {n}: {e}"));
                 wanted = to;
@@ -381,7 +388,7 @@ fn changes_succeed_during_concurrent_commits() {
                     // may make a read fail.
                     match netfilter.verify(&ruleset(&wanted)) {
                         Ok(differences) => assert_eq!(differences, []),
-                        Err(Error::Unsteady { .. }) => {}
+                        Err(Error::ConcurrentModification { .. }) => {}
                         Err(error) => panic!("verification {n}: {error}"),
                     }
                     netfilter.install(&ruleset(&wanted)).unwrap_or_else(|e| panic!("install {n}: {e}"));
@@ -391,17 +398,17 @@ fn changes_succeed_during_concurrent_commits() {
             println!("one change: {:?} on average", started.elapsed() / 300);
             // Wait until a commit by the other process is detected.
             let patience = Instant::now() + Duration::from_secs(60);
-            while !netfilter.disturbed().unwrap() {
+            while !netfilter.needs_verification().unwrap() {
                 assert!(Instant::now() < patience, "nobody else seems to commit");
                 thread::sleep(Duration::from_millis(5));
             }
         });
         assert_eq!(netfilter.verify(&ruleset(&wanted)).unwrap(), []);
-        assert!(!netfilter.disturbed().unwrap(), "verification takes note of what others did");
+        assert!(!netfilter.needs_verification().unwrap(), "verification takes note of what others did");
         netfilter.renew(&wanted).unwrap();
-        assert!(!netfilter.disturbed().unwrap(), "our own commits do not disturb");
+        assert!(!netfilter.needs_verification().unwrap(), "our own commits do not disturb");
         run("nft", &["flush", "ruleset"]);
-        assert!(netfilter.disturbed().unwrap());
+        assert!(netfilter.needs_verification().unwrap());
     });
 }
 
@@ -420,11 +427,12 @@ impl<F: Fn()> Drop for OnDrop<F> {
 fn temporary_chains_exist_only_while_needed() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
-        let mut from = Wanted { services: vec![all(SliceState::Own, true)], lease: None, ..both() };
+        let mut from =
+            DesiredState { services: vec![all(SliceState::Own, true)], lease: None, ..dual_stack() };
         netfilter.install(&ruleset(&from)).unwrap();
         let mut becomes = |state, just_moved, traced| {
             let probes = from.probes.clone().map(|probes| Probes { traced, ..probes });
-            let to = Wanted { services: vec![all(state, true)], just_moved, probes, ..from.clone() };
+            let to = DesiredState { services: vec![all(state, true)], just_moved, probes, ..from.clone() };
             let before = netfilter.generation().unwrap();
             netfilter.change(&std::mem::replace(&mut from, to), &from).unwrap();
             assert!(netfilter.generation().unwrap() - before <= 1, "{state:?}: one transaction");
@@ -432,7 +440,7 @@ fn temporary_chains_exist_only_while_needed() {
             let listed = listing();
             ["connections", "probes"].map(|chain| listed.contains(&format!("chain {chain} {{")))
         };
-        for state in EACH {
+        for state in ALL_STATES {
             let moves = !matches!(state, SliceState::Own | SliceState::Foreign);
             assert_eq!(becomes(state, false, false), [moves, false], "{state:?}");
             assert_eq!(becomes(SliceState::Own, false, false), [false, false], "after {state:?}");
@@ -450,12 +458,18 @@ fn only_large_fresh_installs_are_batched() {
         let mut transactions = |slices, more: u16| {
             let service = |n| Service {
                 ports: Some(vec![(Protocol::Tcp, 1000 + n)]),
-                ..Service::everything(&format!("s{n}"), true).owning(0..16)
+                ..Service::catch_all(&format!("s{n}"), true).owning(0..16)
             };
             let services = (0..more).map(service).chain(services()).collect();
-            let rules = ruleset(&Wanted { slices, services, forwards: forwards(), lease: None, ..both() });
+            let rules = ruleset(&DesiredState {
+                slices,
+                services,
+                forwards: forwards(),
+                lease: None,
+                ..dual_stack()
+            });
             let before = netfilter.generation().unwrap();
-            netfilter.install_in_portions(&rules).unwrap();
+            netfilter.install_in_batches(&rules).unwrap();
             assert_eq!(netfilter.verify(&rules).unwrap(), []);
             netfilter.generation().unwrap() - before
         };
@@ -472,16 +486,20 @@ fn only_large_fresh_installs_are_batched() {
 fn rejected_change_is_rolled_back() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
-        let without = Wanted { lease: None, ..both() };
+        let without = DesiredState { lease: None, ..dual_stack() };
         netfilter.install(&ruleset(&without)).unwrap();
-        let to = Wanted { services: vec![everything().owning([1, 64])], elsewhere: elsewhere(), ..both() };
+        let to = DesiredState {
+            services: vec![catch_all().owning([1, 64])],
+            remote_connections: remote_connections(),
+            ..dual_stack()
+        };
         let error = netfilter.change(&without, &to).unwrap_err();
         let Error::Rejected { what, errno, .. } = &error else { panic!("{error:?}") };
         assert_eq!((what.as_str(), *errno), ("remove elements from set netdev onemac slices", Errno::ENOENT));
         assert_eq!(netfilter.verify(&ruleset(&without)).unwrap(), [], "{error}");
 
         run("nft", &["flush", "ruleset"]);
-        let error = netfilter.renew(&both()).unwrap_err();
+        let error = netfilter.renew(&dual_stack()).unwrap_err();
         assert!(matches!(error, Error::Rejected { errno: Errno::ENOENT, .. }), "{error:?}");
         assert_eq!(run("nft", &["list", "ruleset"]), "");
     });
@@ -493,12 +511,12 @@ fn rejected_change_is_rolled_back() {
 fn lease_expires_and_can_be_renewed() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
-        let without = Wanted { lease: None, longest_lease: Duration::from_millis(400), ..both() };
+        let without = DesiredState { lease: None, longest_lease: Duration::from_millis(400), ..dual_stack() };
         netfilter.install(&ruleset(&without)).unwrap();
         assert_eq!(netfilter.lease_left().unwrap(), None);
         for _ in 0..3 {
             netfilter
-                .renew(&Wanted { lease: Some(lease_for(without.longest_lease)), ..without.clone() })
+                .renew(&DesiredState { lease: Some(lease_for(without.longest_lease)), ..without.clone() })
                 .unwrap();
             let left = netfilter.lease_left().unwrap().expect("a lease that was just renewed");
             assert!(left <= without.longest_lease, "{left:?}");
@@ -509,7 +527,7 @@ fn lease_expires_and_can_be_renewed() {
             }
         }
         netfilter
-            .renew(&Wanted { lease: Some(lease_for(without.longest_lease)), ..without.clone() })
+            .renew(&DesiredState { lease: Some(lease_for(without.longest_lease)), ..without.clone() })
             .unwrap();
         netfilter.drop_lease().unwrap();
         assert_eq!(netfilter.lease_left().unwrap(), None);
@@ -524,9 +542,9 @@ fn error_names_missing_interface() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         // Without a lease, no rule needs the interface's index, so newer kernels would accept the chains.
-        let absent = Wanted { device: "eth7".into(), lease: None, ..both() };
+        let absent = DesiredState { interface: "eth7".into(), lease: None, ..dual_stack() };
         let error = netfilter.install(&ruleset(&absent)).unwrap_err();
-        assert!(matches!(&error, Error::NoDevice { device } if device == "eth7"), "{error:?}");
+        assert!(matches!(&error, Error::NoInterface { device } if device == "eth7"), "{error:?}");
         assert!(error.to_string().contains("eth7"), "{error}");
         assert_eq!(run("nft", &["list", "ruleset"]), "");
     });
@@ -543,8 +561,8 @@ fn error_names_missing_capability() {
         assert_eq!(result, 0);
         let mut netfilter = Netfilter::open().unwrap();
         for error in [
-            netfilter.install(&ruleset(&both())).unwrap_err(),
-            netfilter.renew(&both()).unwrap_err(),
+            netfilter.install(&ruleset(&dual_stack())).unwrap_err(),
+            netfilter.renew(&dual_stack()).unwrap_err(),
             netfilter.exists().unwrap_err(),
         ] {
             assert!(matches!(error, Error::NotPermitted { .. }), "{error:?}");
@@ -558,12 +576,12 @@ fn error_names_missing_capability() {
 #[ignore = "needs root"]
 fn all_sysctls_exist() {
     in_namespace(|| {
-        run("ip", &["link", "add", "onemac0", "link", DEVICE, "type", "macvlan", "mode", "private"]);
+        run("ip", &["link", "add", "onemac0", "link", INTERFACE, "type", "macvlan", "mode", "private"]);
         // Loads conntrack.
-        Netfilter::open().unwrap().install(&ruleset(&both())).unwrap();
+        Netfilter::open().unwrap().install(&ruleset(&dual_stack())).unwrap();
         let mut seen = BTreeSet::new();
         for (v4, v6) in [(true, false), (false, true), (true, true)] {
-            for setting in sysctl::wanted(DEVICE, "onemac0", v4, v6, true) {
+            for setting in sysctl::for_interfaces(INTERFACE, "onemac0", v4, v6, true) {
                 let path = format!("/proc/sys/{}", setting.path);
                 std::fs::write(&path, setting.value.to_string()).unwrap_or_else(|e| panic!("{path}: {e}"));
                 assert_eq!(

@@ -7,9 +7,9 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use crate::common::{frame::*, wire::*, *};
+use crate::common::{frame::*, link::*, *};
 use onemac_rules::{
-    Token, Wanted,
+    DesiredState, Token,
     netlink::{Error, Netfilter, Renewed},
     ruleset,
 };
@@ -18,12 +18,17 @@ use onemac_rules::{
 const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 
 /// Returns the state of a host that owns all slices and has the given maximum lease.
-fn host(longest_lease: Duration) -> Wanted {
-    Wanted { longest_lease, lease: None, services: vec![all(onemac_rules::SliceState::Own, false)], ..both() }
+fn host(longest_lease: Duration) -> DesiredState {
+    DesiredState {
+        longest_lease,
+        lease: None,
+        services: vec![all(onemac_rules::SliceState::Own, false)],
+        ..dual_stack()
+    }
 }
 
-fn with_lease(wanted: &Wanted, timeout: Duration) -> Wanted {
-    Wanted { lease: Some(lease_for(timeout)), ..wanted.clone() }
+fn with_lease(wanted: &DesiredState, timeout: Duration) -> DesiredState {
+    DesiredState { lease: Some(lease_for(timeout)), ..wanted.clone() }
 }
 
 fn query() -> Vec<u8> {
@@ -37,7 +42,7 @@ fn now() -> u64 {
 /// Builds a renewal frame like the agent's, but from another sender.
 fn renewal(token: Token, time: u64) -> Vec<u8> {
     let payload = [&token.bytes()[..], &time.to_ne_bytes(), &[0; 30]].concat();
-    ethernet(DEVICE_MAC.0, PROBE_MAC, ETH_TEST, &payload)
+    ethernet(INTERFACE_MAC.0, PROBE_MAC, ETH_TEST, &payload)
 }
 
 /// Returns the start of the quantum that contains `time`.
@@ -60,12 +65,12 @@ fn renews_after_interface_is_recreated() {
         let leased = with_lease(&wanted, wanted.longest_lease);
         let mut netfilter = Netfilter::open().unwrap();
         netfilter.install(&ruleset(&wanted)).unwrap();
-        let _wire = Wire::new(&wanted);
+        let _wire = Link::new(&wanted);
         while netfilter.renew(&leased).unwrap() != Renewed::ByPackets {}
-        run("ip", &["link", "delete", DEVICE]);
-        run("ip", &["link", "add", DEVICE, "type", "veth", "peer", "name", "far"]);
+        run("ip", &["link", "delete", INTERFACE]);
+        run("ip", &["link", "add", INTERFACE, "type", "veth", "peer", "name", "far"]);
         netfilter.install(&ruleset(&wanted)).unwrap();
-        let _wire = Wire::new(&wanted);
+        let _wire = Link::new(&wanted);
         let leased = with_lease(&wanted, wanted.longest_lease);
         assert_eq!(
             netfilter.renew(&leased).unwrap(),
@@ -82,7 +87,7 @@ fn renewal_needs_no_transaction() {
         let wanted = host(Duration::from_millis(800));
         let mut netfilter = Netfilter::open().unwrap();
         netfilter.install(&ruleset(&wanted)).unwrap();
-        let mut wire = Wire::new(&wanted);
+        let mut wire = Link::new(&wanted);
         assert!(!wire.passes_in(&query()), "without a lease");
         let before = netfilter.generation().unwrap();
         let (mut spent, mut renewals, mut commits) = (Duration::ZERO, 0, 0);
@@ -118,12 +123,12 @@ fn renewal_needs_no_transaction() {
 }
 
 /// Runs a test with leases so long that the speed of the machine does not matter.
-fn lasting(test: impl FnOnce(Wire, Netfilter, Wanted) + Send + 'static) {
+fn with_long_lease(test: impl FnOnce(Link, Netfilter, DesiredState) + Send + 'static) {
     in_namespace(move || {
-        let wanted = host(LONGEST);
+        let wanted = host(MAX_LEASE);
         let mut netfilter = Netfilter::open().unwrap();
         netfilter.install(&ruleset(&wanted)).unwrap();
-        let wire = Wire::new(&wanted);
+        let wire = Link::new(&wanted);
         test(wire, netfilter, wanted);
     });
 }
@@ -131,15 +136,15 @@ fn lasting(test: impl FnOnce(Wire, Netfilter, Wanted) + Send + 'static) {
 #[test]
 #[ignore = "needs root"]
 fn only_the_agent_can_renew() {
-    lasting(|mut wire, mut netfilter, wanted| {
-        let time = quantum(LONGEST, now());
+    with_long_lease(|mut wire, mut netfilter, wanted| {
+        let time = quantum(MAX_LEASE, now());
         let foreign = Token::new([0x77; 8]);
         assert!(!wire.passes_in(&renewal(wanted.token, time)) || netfilter.lease_left().unwrap().is_none());
         assert!(wire.passes_out(&renewal(foreign, time)), "another's frame of the same kind goes its way");
         assert_eq!(netfilter.lease_left().unwrap(), None, "by a wrong token, or from outside");
         assert!(!wire.passes_in(&query()));
         // Renew the next quantum too, because the current one may be over when the query arrives.
-        let length = 1 << (LONGEST.as_nanos() as u64 / 16).ilog2();
+        let length = 1 << (MAX_LEASE.as_nanos() as u64 / 16).ilog2();
         for time in [time, time + length] {
             assert!(!wire.passes_out(&renewal(wanted.token, time)), "the agent's own frame leaves");
         }
@@ -151,9 +156,9 @@ fn only_the_agent_can_renew() {
 #[test]
 #[ignore = "needs root"]
 fn late_renewal_frame_has_no_effect() {
-    lasting(|mut wire, mut netfilter, wanted| {
-        let length = 1 << (LONGEST.as_nanos() as u64 / 16).ilog2();
-        let present = quantum(LONGEST, now());
+    with_long_lease(|mut wire, mut netfilter, wanted| {
+        let length = 1 << (MAX_LEASE.as_nanos() as u64 / 16).ilog2();
+        let present = quantum(MAX_LEASE, now());
         for time in [present - length, present - 2 * length, 0] {
             assert!(!wire.passes_out(&renewal(wanted.token, time)));
         }
@@ -165,21 +170,21 @@ fn late_renewal_frame_has_no_effect() {
 #[test]
 #[ignore = "needs root"]
 fn lease_can_be_shortened() {
-    lasting(|mut wire, mut netfilter, wanted| {
-        assert_eq!(netfilter.renew(&with_lease(&wanted, LONGEST)).unwrap(), Renewed::ByPackets);
+    with_long_lease(|mut wire, mut netfilter, wanted| {
+        assert_eq!(netfilter.renew(&with_lease(&wanted, MAX_LEASE)).unwrap(), Renewed::ByPackets);
         let long = elements();
-        let half = with_lease(&wanted, LONGEST / 2);
+        let half = with_lease(&wanted, MAX_LEASE / 2);
         assert_eq!(netfilter.renew(&half).unwrap(), Renewed::ByCommit);
         assert!(elements() < long - long / 4, "of {long} quanta {} stand", elements());
-        assert!(netfilter.lease_left().unwrap().unwrap() <= LONGEST / 2);
+        assert!(netfilter.lease_left().unwrap().unwrap() <= MAX_LEASE / 2);
         assert_eq!(netfilter.verify(&ruleset(&half)).unwrap(), []);
         assert!(wire.passes_in(&query()));
-        let longer = with_lease(&wanted, LONGEST);
+        let longer = with_lease(&wanted, MAX_LEASE);
         assert_eq!(netfilter.renew(&longer).unwrap(), Renewed::ByPackets);
-        assert!(netfilter.lease_left().unwrap().unwrap() > LONGEST / 2);
+        assert!(netfilter.lease_left().unwrap().unwrap() > MAX_LEASE / 2);
         netfilter.change(&longer, &half).unwrap();
         assert!(
-            netfilter.lease_left().unwrap().unwrap() <= LONGEST / 2,
+            netfilter.lease_left().unwrap().unwrap() <= MAX_LEASE / 2,
             "a change carries exactly its lease"
         );
         assert_eq!(netfilter.verify(&ruleset(&half)).unwrap(), []);
@@ -190,19 +195,19 @@ fn lease_can_be_shortened() {
 #[test]
 #[ignore = "needs root"]
 fn recreates_elements_that_would_expire_early() {
-    lasting(|_, mut netfilter, wanted| {
-        let lease = lease_for(LONGEST);
-        let early = onemac_rules::Lease { timeout: LONGEST / 4, ..lease };
-        netfilter.install(&ruleset(&Wanted { lease: Some(early), ..wanted.clone() })).unwrap();
+    with_long_lease(|_, mut netfilter, wanted| {
+        let lease = lease_for(MAX_LEASE);
+        let early = onemac_rules::Lease { timeout: MAX_LEASE / 4, ..lease };
+        netfilter.install(&ruleset(&DesiredState { lease: Some(early), ..wanted.clone() })).unwrap();
         for (renewed, count) in [(Renewed::ByCommit, 1), (Renewed::ByPackets, 3)] {
             for _ in 0..count {
                 assert_eq!(
-                    netfilter.renew(&Wanted { lease: Some(lease), ..wanted.clone() }).unwrap(),
+                    netfilter.renew(&DesiredState { lease: Some(lease), ..wanted.clone() }).unwrap(),
                     renewed
                 );
             }
         }
-        assert!(netfilter.lease_left().unwrap().unwrap() > LONGEST / 2);
+        assert!(netfilter.lease_left().unwrap().unwrap() > MAX_LEASE / 2);
     });
 }
 
@@ -211,8 +216,8 @@ fn recreates_elements_that_would_expire_early() {
 #[test]
 #[ignore = "needs root"]
 fn renewal_is_verified() {
-    lasting(|mut wire, mut netfilter, wanted| {
-        let renewed = |netfilter: &mut Netfilter| netfilter.renew(&with_lease(&wanted, LONGEST));
+    with_long_lease(|mut wire, mut netfilter, wanted| {
+        let renewed = |netfilter: &mut Netfilter| netfilter.renew(&with_lease(&wanted, MAX_LEASE));
         assert_eq!(renewed(&mut netfilter).unwrap(), Renewed::ByPackets);
         let obstacles = [
             (Renewed::ByPackets, "somebody empties the set", "flush set netdev onemac lease"),
@@ -236,7 +241,7 @@ fn renewal_is_verified() {
             assert!(wire.passes_in(&query()), "{what}");
         }
         run("nft", &["delete table netdev strict"]);
-        netfilter.install(&ruleset(&with_lease(&wanted, LONGEST))).unwrap();
+        netfilter.install(&ruleset(&with_lease(&wanted, MAX_LEASE))).unwrap();
         assert_eq!(renewed(&mut netfilter).unwrap(), Renewed::ByPackets);
 
         // Fill the set, as elements added by another process or expired ones awaiting removal would.
@@ -248,10 +253,10 @@ fn renewal_is_verified() {
         assert_eq!(renewed(&mut netfilter).unwrap(), Renewed::ByPackets);
 
         netfilter.drop_lease().unwrap();
-        run("ip", &["link", "set", DEVICE, "down"]);
+        run("ip", &["link", "set", INTERFACE, "down"]);
         let error = renewed(&mut netfilter).unwrap_err();
-        assert!(matches!(&error, Error::DeviceDown { device } if device == DEVICE), "{error:?}");
-        run("ip", &["link", "set", DEVICE, "up"]);
+        assert!(matches!(&error, Error::InterfaceDown { device } if device == INTERFACE), "{error:?}");
+        run("ip", &["link", "set", INTERFACE, "up"]);
         assert_eq!(renewed(&mut netfilter).unwrap(), Renewed::ByPackets);
 
         run("nft", &["flush", "ruleset"]);
@@ -267,11 +272,11 @@ fn renews_without_carrier_and_on_a_bridge() {
         run("ip", &["link", "add", "br0", "type", "bridge"]);
         run("ip", &["link", "set", "br0", "up"]);
         run("ip", &["link", "set", "far", "down"]);
-        for device in [DEVICE, "br0"] {
-            let wanted = Wanted { device: device.into(), ..host(LONGEST) };
+        for device in [INTERFACE, "br0"] {
+            let wanted = DesiredState { interface: device.into(), ..host(MAX_LEASE) };
             let mut netfilter = Netfilter::open().unwrap();
             netfilter.install(&ruleset(&wanted)).unwrap();
-            let renewed = netfilter.renew(&with_lease(&wanted, LONGEST)).unwrap();
+            let renewed = netfilter.renew(&with_lease(&wanted, MAX_LEASE)).unwrap();
             assert_eq!(renewed, Renewed::ByPackets, "{device}");
             netfilter.remove().unwrap();
         }
@@ -282,17 +287,17 @@ fn renews_without_carrier_and_on_a_bridge() {
 #[test]
 #[ignore = "needs root"]
 fn renewal_is_not_blocked_by_other_transactions() {
-    lasting(|_, mut netfilter, wanted| {
+    with_long_lease(|_, mut netfilter, wanted| {
         let elements: Vec<String> = (0..100_000u32).map(|n| Ipv4Addr::from(n).to_string()).collect();
         let text = format!(
             "table ip big\ndelete table ip big\ntable ip big {{ set s {{ type ipv4_addr; elements = {{ {} }}; }}; }}\n",
             elements.join(", ")
         );
-        netfilter.renew(&with_lease(&wanted, LONGEST)).unwrap();
+        netfilter.renew(&with_lease(&wanted, MAX_LEASE)).unwrap();
         let loading = thread::spawn(move || nft_load(&text, &[]).unwrap());
         let mut renewals = 0;
         while !loading.is_finished() {
-            assert_eq!(netfilter.renew(&with_lease(&wanted, LONGEST)).unwrap(), Renewed::ByPackets);
+            assert_eq!(netfilter.renew(&with_lease(&wanted, MAX_LEASE)).unwrap(), Renewed::ByPackets);
             renewals += 1;
         }
         loading.join().unwrap();

@@ -6,20 +6,20 @@
 
 mod affinity;
 mod common;
+mod connection_timeouts;
 mod connections;
-mod copies;
+mod duplicates;
 mod firewall;
 mod handover;
-mod heir;
 mod jhash;
 mod kernel;
 mod lease;
 mod marks;
 mod packets;
 mod probes;
-mod remembered;
 mod saved;
 mod services;
 mod slice_states;
+mod successor;
 mod text;
 mod verification;

@@ -3,18 +3,18 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crate::common::{frame::*, lab, wire::*, *};
-use onemac_rules::{Wanted, netlink::Netfilter, ruleset};
+use crate::common::{frame::*, lab, link::*, *};
+use onemac_rules::{DesiredState, netlink::Netfilter, ruleset};
 
 const CLIENT4: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 7));
 const CLIENT6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 7));
 
 /// Installs the rules, and adds counters for packets that reach IPVS unmarked or with a mark from 1 to 9.
-fn host(wanted: &Wanted) -> Wire {
-    run("ip", &["link", "set", DEVICE, "address", &DEVICE_MAC.to_string()]);
+fn host(wanted: &DesiredState) -> Link {
+    run("ip", &["link", "set", INTERFACE, "address", &INTERFACE_MAC.to_string()]);
     Netfilter::open().unwrap().install(&ruleset(wanted)).unwrap();
-    let wire = Wire::new(wanted);
-    std::fs::write(format!("/proc/sys/net/ipv6/conf/{DEVICE}/disable_ipv6"), "0").unwrap();
+    let wire = Link::new(wanted);
+    std::fs::write(format!("/proc/sys/net/ipv6/conf/{INTERFACE}/disable_ipv6"), "0").unwrap();
     run("ip", &["link", "set", "lo", "up"]);
     for vip in &wanted.vips {
         let length = if vip.is_ipv4() { 32 } else { 128 };
@@ -26,7 +26,7 @@ fn host(wanted: &Wanted) -> Wire {
         });
     }
     let counters: String = (0..10).map(|mark| format!("meta mark {mark} counter\n")).collect();
-    let chain = format!("type filter hook input priority 97;\niifname != {DEVICE} accept\n{counters}");
+    let chain = format!("type filter hook input priority 97;\niifname != {INTERFACE} accept\n{counters}");
     nft_load(&format!("table inet observer {{\nchain ipvs {{\n{chain}}}\n}}\n"), &[]).unwrap();
     wire
 }
@@ -38,7 +38,7 @@ fn marked() -> Vec<u64> {
     text.lines().filter_map(count).collect()
 }
 
-fn marks_are(wanted: Wanted, expected: &[(&str, u8, u16, usize)]) {
+fn assert_marks(wanted: DesiredState, expected: &[(&str, u8, u16, usize)]) {
     in_namespace(move || {
         let mut wire = host(&wanted);
         for (vip, protocol, port, mark) in expected {
@@ -51,7 +51,7 @@ fn marks_are(wanted: Wanted, expected: &[(&str, u8, u16, usize)]) {
             };
             let frame = for_cluster(kind, &packet);
             let mut before = marked();
-            wire.send_and_wait(Way::In, &frame);
+            wire.send_and_wait(Direction::In, &frame);
             before[*mark] += 1;
             assert_eq!(marked(), before, "{vip} {protocol} {port} must have the mark {mark}");
         }
@@ -63,8 +63,8 @@ fn marks_are(wanted: Wanted, expected: &[(&str, u8, u16, usize)]) {
 fn marks_all_ports_of_a_service() {
     let services = services().into_iter().map(|service| service.owning(0..16)).collect();
     let two = ["192.0.2.53", "2001:db8::53"];
-    marks_are(
-        Wanted { slices: 16, services, forwards: by_marks(&[("web", 7)]), ..wanted(&two) },
+    assert_marks(
+        DesiredState { slices: 16, services, forwards: ipvs_mark_forwards(&[("web", 7)]), ..wanted(&two) },
         &[
             (two[0], TCP, 80, 7),
             (two[0], TCP, 443, 7),
@@ -81,9 +81,9 @@ fn marks_all_ports_of_a_service() {
 #[ignore = "needs root"]
 fn marks_catch_all_and_per_vip_services() {
     let services = by_address().services.into_iter().map(|service| service.owning(0..64)).collect();
-    let forwards = by_marks(&[("ns", 2), ("mail", 3), ("default", 4)]);
-    marks_are(
-        Wanted { services, forwards, ..by_address() },
+    let forwards = ipvs_mark_forwards(&[("ns", 2), ("mail", 3), ("default", 4)]);
+    assert_marks(
+        DesiredState { services, forwards, ..by_address() },
         &[
             ("192.0.2.53", UDP, 53, 0),
             ("192.0.2.54", UDP, 53, 2),

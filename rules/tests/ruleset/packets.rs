@@ -8,15 +8,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{frame::*, wire::*, *};
-use onemac_rules::{Affinity, Counted, Lease, SliceState, Wanted, netlink::Netfilter, ruleset};
+use crate::common::{frame::*, link::*, *};
+use onemac_rules::{Affinity, DesiredState, Lease, PacketCounts, SliceState, netlink::Netfilter, ruleset};
 
 const OTHER4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 99);
 const OTHER6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x99);
 /// Shares its last 24 bits, and so its solicited-node group, with [`VIP6`].
 const SAME_GROUP: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 7, 0, 0, 0, 0x53);
 
-fn host() -> Wanted {
+fn host() -> DesiredState {
     wanted(&["192.0.2.53", "2001:db8::53"])
 }
 
@@ -54,11 +54,11 @@ fn theirs6() -> Ipv6Addr {
 }
 
 /// Runs a test with the rules of [`host`] installed and a link to send frames on.
-fn with_rules(test: impl FnOnce(Wire, Netfilter) + Send + 'static) {
+fn with_rules(test: impl FnOnce(Link, Netfilter) + Send + 'static) {
     in_namespace(move || {
         let mut netfilter = Netfilter::open().unwrap();
         netfilter.install(&ruleset(&host())).unwrap();
-        let wire = Wire::new(&host());
+        let wire = Link::new(&host());
         test(wire, netfilter);
     });
 }
@@ -77,10 +77,10 @@ fn accepts_and_counts_clients_of_owned_slices() {
                 assert_eq!(wire.passes_in(&for_cluster(ETH_IP6, &packet)), owned, "{client}");
             }
         }
-        let counted = netfilter.counted().unwrap();
-        assert_eq!(counted["default"], Counted { all: 48, accepted: 24, relayed: 0 });
+        let counted = netfilter.packet_counts().unwrap();
+        assert_eq!(counted["default"], PacketCounts { all: 48, accepted: 24, relayed: 0 });
         netfilter.remove().unwrap();
-        assert!(netfilter.counted().unwrap().is_empty());
+        assert!(netfilter.packet_counts().unwrap().is_empty());
     });
 }
 
@@ -195,7 +195,7 @@ fn drops_non_vip_traffic_to_cluster_mac() {
             (ETH_TEST, vec![0; 46]),
         ] {
             assert!(!wire.passes_in(&for_cluster(kind, &payload)), "ethertype {kind:#x}");
-            let own = ethernet(host().device_mac.0, PROBE_MAC, kind, &payload);
+            let own = ethernet(host().interface_mac.0, PROBE_MAC, kind, &payload);
             assert!(wire.passes_in(&own), "the host's own traffic, ethertype {kind:#x}");
         }
     });
@@ -228,10 +228,10 @@ fn drops_vip_traffic_without_a_lease() {
         netfilter.renew(&host()).unwrap();
         expect(true, "under a new lease");
         let over = Lease { deadline_unix_ns: 1, ..lease() };
-        netfilter.renew(&Wanted { lease: Some(over), ..host() }).unwrap();
+        netfilter.renew(&DesiredState { lease: Some(over), ..host() }).unwrap();
         expect(false, "with a lease whose deadline is over by the clock");
         let short = Lease { timeout: Duration::from_millis(50), ..lease() };
-        netfilter.renew(&Wanted { lease: Some(short), ..host() }).unwrap();
+        netfilter.renew(&DesiredState { lease: Some(short), ..host() }).unwrap();
         let patience = Instant::now() + Duration::from_secs(60);
         while netfilter.lease_left().unwrap().is_some() {
             assert!(Instant::now() < patience, "the lease does not end");
@@ -247,7 +247,7 @@ fn slice_ownership_changes_immediately() {
     with_rules(|mut wire, mut netfilter| {
         let mine = &host().services[0];
         let others = (0..host().slices).filter(|n| !mine.slices.contains_key(n));
-        netfilter.change(&host(), &serving(&host(), [mine.owning(others)])).unwrap();
+        netfilter.change(&host(), &with_services(&host(), [mine.owning(others)])).unwrap();
         let udp = |client| for_cluster(ETH_IP, &ip4(client, VIP4, UDP, 0, &[0; 20]));
         assert!(!wire.passes_in(&udp(mine4())));
         assert!(wire.passes_in(&udp(theirs4())));
@@ -291,7 +291,7 @@ fn ip_options_do_not_change_the_owner() {
 fn egress_masks_cluster_mac_and_guards_vips() {
     with_rules(|mut wire, _| {
         let wanted = host();
-        let (own, cluster) = (wanted.device_mac.0, wanted.cluster_mac.0);
+        let (own, cluster) = (wanted.interface_mac.0, wanted.cluster_mac.0);
         let arp_by = |mac| ethernet(PROBE_MAC, cluster, ETH_ARP, &arp(2, (mac, VIP4), mine4()));
         assert!(wire.passes_out(&arp_by(cluster)), "an answer with the cluster MAC in it goes out, masked");
         assert!(!wire.passes_out(&arp_by(own)), "never a VIP with the host's own MAC");

@@ -1,8 +1,8 @@
 //! Tests that delivery probes, and nothing else, are accepted in any slice. Requires root.
 
-use crate::common::{fate::*, frame::*, *};
+use crate::common::{frame::*, outcome::*, *};
 use onemac_rules::{
-    Affinity, Forward, Forwarding, MacAddr, Probes, RealServer, ServerPlace, SliceState, ruleset,
+    Affinity, Forward, Forwarding, MacAddr, Probes, RealServer, ServerLocation, SliceState, ruleset,
 };
 
 const PORT: u16 = 7946;
@@ -25,21 +25,21 @@ fn accepts_peer_probes_in_any_slice() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Foreign, true);
         for affinity in [Affinity::Client, Affinity::ClientPort] {
-            for (from, fate) in [(PROBE_MAC, In), (SENTINEL_MAC, Dropped)] {
+            for (from, fate) in [(PROBE_MAC, Accepted), (SENTINEL_MAC, Dropped)] {
                 host.wanted.services[0].affinity = affinity;
                 host.wanted.probes =
                     Some(Probes { port: PORT, hosts: [MacAddr(from)].into(), traced: false });
                 host.netfilter.install(&ruleset(&host.wanted)).unwrap();
                 for frame in probes(PORT) {
-                    assert_eq!(host.fate(&frame), fate, "{affinity:?}, from {from:02x?}: {frame:02x?}");
+                    assert_eq!(host.outcome(&frame), fate, "{affinity:?}, from {from:02x?}: {frame:02x?}");
                 }
                 for frame in probes(PORT + 1) {
-                    assert_eq!(host.fate(&frame), Dropped, "{affinity:?}, another port");
+                    assert_eq!(host.outcome(&frame), Dropped, "{affinity:?}, another port");
                 }
             }
         }
-        let probed = host.netfilter.probed().unwrap();
-        assert!(probed.iter().all(|probed| probed.device.is_some()), "{probed:?}");
+        let probed = host.netfilter.probe_arrivals().unwrap();
+        assert!(probed.iter().all(|probed| probed.interface.is_some()), "{probed:?}");
     });
 }
 
@@ -53,11 +53,11 @@ fn probe_senders_update_without_reinstall() {
         };
         host.wanted.probes = probes_of(&[SENTINEL_MAC]);
         host.netfilter.install(&ruleset(&host.wanted)).unwrap();
-        for (hosts, fate) in [(&[SENTINEL_MAC, PROBE_MAC][..], In), (&[SENTINEL_MAC], Dropped)] {
+        for (hosts, fate) in [(&[SENTINEL_MAC, PROBE_MAC][..], Accepted), (&[SENTINEL_MAC], Dropped)] {
             let from = host.wanted.clone();
             host.wanted.probes = probes_of(hosts);
             host.netfilter.change(&from, &host.wanted).unwrap();
-            assert_eq!(host.fate(&probes(PORT)[0]), fate, "{hosts:02x?}");
+            assert_eq!(host.outcome(&probes(PORT)[0]), fate, "{hosts:02x?}");
         }
     });
 }
@@ -67,13 +67,13 @@ fn probe_senders_update_without_reinstall() {
 #[test]
 #[ignore = "needs root"]
 fn probes_stay_local_when_all_ports_are_forwarded() {
-    let address = |address: &str| ServerPlace::Address {
+    let address = |address: &str| ServerLocation::Address {
         address: address.parse().unwrap(),
         port: None,
         masquerade: true,
     };
     let methods = [
-        (Forwarding::Direct, [ServerPlace::Mac(PEER); 2]),
+        (Forwarding::Direct, [ServerLocation::Mac(PEER); 2]),
         (Forwarding::Nat, [address("10.0.0.1"), address("2001:db8:1::1")]),
     ];
     for (method, at) in methods {
@@ -96,9 +96,9 @@ fn probes_stay_local_when_all_ports_are_forwarded() {
             // The frames have invalid checksums, which would make conntrack ignore them.
             std::fs::write("/proc/sys/net/netfilter/nf_conntrack_checksum", "0").unwrap();
             for frame in probes(PORT) {
-                assert_eq!(host.fate(&frame), In, "{method:?}: {frame:02x?}");
+                assert_eq!(host.outcome(&frame), Accepted, "{method:?}: {frame:02x?}");
             }
-            let probed = host.netfilter.probed().unwrap();
+            let probed = host.netfilter.probe_arrivals().unwrap();
             assert!(probed.iter().all(|probed| probed.input.is_some()), "{method:?}: {probed:?}");
         });
     }

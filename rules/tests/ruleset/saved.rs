@@ -2,8 +2,8 @@
 //! that is loaded at boot. That happens before the agent starts, and possibly before the interface exists. Requires
 //! root.
 
-use crate::common::{fate::CLIENT4, frame::*, wire::*, *};
-use onemac_rules::{Lease, Wanted, netlink::Netfilter, ruleset};
+use crate::common::{frame::*, link::*, outcome::CLIENT4, *};
+use onemac_rules::{DesiredState, Lease, netlink::Netfilter, ruleset};
 
 const FIREWALL: &str =
     "table inet host {\n\tchain in {\n\t\ttype filter hook input priority filter; policy drop;\n\t}\n}\n";
@@ -11,9 +11,10 @@ const FIREWALL: &str =
 /// Returns the ruleset listing of a host that is relaying and has its own firewall.
 fn saved(lease: Option<Lease>) -> String {
     in_namespace(move || {
-        let all = EACH.iter().enumerate().map(|(n, state)| (n as u32, *state)).collect();
-        let services = vec![onemac_rules::Service { slices: all, ..everything() }];
-        let wanted = Wanted { services, elsewhere: elsewhere(), lease, ..both() };
+        let all = ALL_STATES.iter().enumerate().map(|(n, state)| (n as u32, *state)).collect();
+        let services = vec![onemac_rules::Service { slices: all, ..catch_all() }];
+        let wanted =
+            DesiredState { services, remote_connections: remote_connections(), lease, ..dual_stack() };
         Netfilter::open().unwrap().install(&ruleset(&wanted)).unwrap();
         nft_load(FIREWALL, &[]).unwrap();
         run("nft", &["list", "ruleset"])
@@ -26,7 +27,7 @@ fn is_loaded(name: &str) -> bool {
 
 /// Whether chains can be attached to interfaces that do not exist yet. Linux 6.18 allows this, while 6.1 and 6.12 do
 /// not. It was added upstream in 6.16.
-fn devices_may_come_later() -> bool {
+fn kernel_allows_missing_interfaces() -> bool {
     let release = run("uname", &["-r"]);
     let mut numbers = release.split(['.', '-']).map(|n| n.trim().parse::<u32>().unwrap_or(0));
     (numbers.next(), numbers.next()) >= (Some(6), Some(16))
@@ -42,15 +43,15 @@ fn saved_ruleset_loads_and_accepts_no_vip_traffic() {
         nft_load(&text, &[]).unwrap();
         assert!(is_loaded("netdev onemac") && is_loaded("inet onemac") && is_loaded("inet host"));
         // The lease has expired, so packets for a VIP are dropped in every slice state.
-        let wanted = both();
-        let mut wire = Wire::new(&wanted);
+        let wanted = dual_stack();
+        let mut wire = Link::new(&wanted);
         for n in 0..64 {
             let client = std::net::Ipv4Addr::new(198, 51, 100, n);
             let packet = ip4(client, VIP4, UDP, 0, &udp(5000, 53, &[]));
             assert!(!wire.passes_in(&for_cluster(ETH_IP, &packet)), "{client}");
         }
         let other = ip4(CLIENT4, "192.0.2.200".parse().unwrap(), UDP, 0, &udp(5000, 53, &[]));
-        let own = ethernet(DEVICE_MAC.0, PROBE_MAC, ETH_IP, &other);
+        let own = ethernet(INTERFACE_MAC.0, PROBE_MAC, ETH_IP, &other);
         assert!(wire.passes_in(&own), "the host's own traffic");
     });
 }
@@ -64,7 +65,7 @@ fn saved_ruleset_loads_without_the_interface() {
     onemac_testkit::Netns::new().unwrap().run(|| match nft_load(&text, &[]) {
         Ok(_) => assert!(is_loaded("inet host") && is_loaded("netdev onemac")),
         Err(error) => {
-            assert!(!devices_may_come_later(), "{error}");
+            assert!(!kernel_allows_missing_interfaces(), "{error}");
             let at_fault = error.lines().filter(|line| line.contains("Error: "));
             at_fault.for_each(|line| assert!(line.contains("Could not process rule"), "{line}"));
         }
@@ -78,8 +79,8 @@ fn saved_ruleset_loads_without_the_interface() {
 fn nft_listing_round_trips() {
     for (name, wanted) in golden_cases() {
         in_namespace(move || {
-            let wanted = Wanted { lease: None, second_mask: false, ..wanted };
-            make_devices(&wanted);
+            let wanted = DesiredState { lease: None, second_mask: false, ..wanted };
+            create_interfaces(&wanted);
             Netfilter::open().unwrap().install(&ruleset(&wanted)).unwrap();
             let listed = listing();
             run("nft", &["flush", "ruleset"]);

@@ -2,8 +2,8 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use crate::common::{frame::*, wire::*, *};
-use onemac_rules::{Service, SliceState, Wanted, netlink::Netfilter, ruleset};
+use crate::common::{frame::*, link::*, *};
+use onemac_rules::{DesiredState, Service, SliceState, netlink::Netfilter, ruleset};
 
 const CLIENT4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 const CLIENT6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 7);
@@ -78,11 +78,12 @@ fn every_packet_belongs_to_one_service() {
                 let state = if service.name == own { SliceState::Own } else { SliceState::Foreign };
                 all(state)(service)
             });
-            let wanted = Wanted { services: services.collect(), ..wanted(&["192.0.2.53", "2001:db8::53"]) };
+            let wanted =
+                DesiredState { services: services.collect(), ..wanted(&["192.0.2.53", "2001:db8::53"]) };
             let mut netfilter = Netfilter::open().unwrap();
             netfilter.install(&ruleset(&wanted)).unwrap();
-            let mut wire = Wire::new(&wanted);
-            let mut expected = netfilter.counted().unwrap();
+            let mut wire = Link::new(&wanted);
+            let mut expected = netfilter.packet_counts().unwrap();
             assert_eq!(expected.len(), 3);
             for (service, what, frame) in frames() {
                 let passed = wire.passes_in(&frame);
@@ -91,7 +92,7 @@ fn every_packet_belongs_to_one_service() {
                 counted.all += 1;
                 counted.accepted += u64::from(passed);
                 assert_eq!(
-                    netfilter.counted().unwrap(),
+                    netfilter.packet_counts().unwrap(),
                     expected,
                     "{what}, which is {service}'s: {frame:02x?}"
                 );
@@ -106,14 +107,14 @@ fn relayed_packets_are_counted_per_service() {
     in_namespace(|| {
         let relaying = all(SliceState::Relaying(PROBE_MAC.into()));
         let services = services().into_iter().map(relaying).collect();
-        let wanted = Wanted { services, ..wanted(&["192.0.2.53"]) };
+        let wanted = DesiredState { services, ..wanted(&["192.0.2.53"]) };
         let mut netfilter = Netfilter::open().unwrap();
         netfilter.install(&ruleset(&wanted)).unwrap();
-        let mut wire = Wire::new(&wanted);
+        let mut wire = Link::new(&wanted);
         for (port, relayed) in [(53, [0, 1, 0]), (443, [0, 1, 1]), (444, [1, 1, 1])] {
             let query = for_cluster(ETH_IP, &ip4(CLIENT4, VIP4, UDP, 0, &udp(6000, port, &[0; 20])));
             assert!(!wire.passes_in(&query), "port {port}");
-            let counted = netfilter.counted().unwrap();
+            let counted = netfilter.packet_counts().unwrap();
             assert_eq!(["default", "dns", "web"].map(|service| counted[service].relayed), relayed);
         }
     });
@@ -163,9 +164,9 @@ fn services_can_share_a_port_on_different_vips() {
                 let state = if service.name == own { SliceState::Own } else { SliceState::Foreign };
                 all(state)(service)
             });
-            let wanted = Wanted { services: services.collect(), ..by_address() };
+            let wanted = DesiredState { services: services.collect(), ..by_address() };
             Netfilter::open().unwrap().install(&ruleset(&wanted)).unwrap();
-            let mut wire = Wire::new(&wanted);
+            let mut wire = Link::new(&wanted);
             for (service, what, frame) in frames {
                 assert_eq!(wire.passes_in(frame), *service == own, "{own}'s: {what}, which is {service}'s");
             }
@@ -178,7 +179,8 @@ fn services_can_share_a_port_on_different_vips() {
 #[ignore = "needs root"]
 fn services_change_independently() {
     in_namespace(|| {
-        let wanted = Wanted { slices: 16, services: services(), ..wanted(&["192.0.2.53", "2001:db8::53"]) };
+        let wanted =
+            DesiredState { slices: 16, services: services(), ..wanted(&["192.0.2.53", "2001:db8::53"]) };
         let mut netfilter = Netfilter::open().unwrap();
         netfilter.install(&ruleset(&wanted)).unwrap();
         let mut now = services();
@@ -188,7 +190,7 @@ fn services_change_independently() {
                 slices: [(3, SliceState::Own), (4, SliceState::Relaying(PEER))].into(),
                 ..to[n].clone()
             };
-            netfilter.change(&serving(&wanted, now), &serving(&wanted, to.clone())).unwrap();
+            netfilter.change(&with_services(&wanted, now), &with_services(&wanted, to.clone())).unwrap();
             now = to;
             let found = netfilter.read_back().unwrap().unwrap();
             // Untracked services have fewer slice states.
@@ -197,16 +199,18 @@ fn services_change_independently() {
                 let wanted = service.slices.iter().filter_map(|(n, state)| match state {
                     SliceState::Foreign => None,
                     SliceState::Moving if !service.tracked => None,
-                    SliceState::Shared | SliceState::Heir if !service.tracked => Some((*n, SliceState::Own)),
+                    SliceState::Shared | SliceState::Successor if !service.tracked => {
+                        Some((*n, SliceState::Own))
+                    }
                     other => Some((*n, *other)),
                 });
                 assert_eq!(*held, wanted.collect(), "{}", service.name);
             }
         }
-        let now = Wanted { services: now, ..wanted };
+        let now = DesiredState { services: now, ..wanted };
         assert_eq!(netfilter.verify(&ruleset(&now)).unwrap(), []);
 
-        let error = netfilter.change(&now, &serving(&now, &now.services[1..])).unwrap_err();
+        let error = netfilter.change(&now, &with_services(&now, &now.services[1..])).unwrap_err();
         assert!(error.to_string().contains("\"dns\""), "{error}");
         let mut other_ports = now.clone();
         other_ports.services[0].ports = Some(Vec::new());
@@ -224,9 +228,9 @@ fn services_are_relayed_independently() {
         services[0] = all(SliceState::Relaying(PEER))(services[0].clone());
         services[1] = all(SliceState::Relaying(other))(services[1].clone());
         services[2] = all(SliceState::Own)(services[2].clone());
-        let wanted = Wanted { services, ..wanted(&["192.0.2.53", "2001:db8::53"]) };
+        let wanted = DesiredState { services, ..wanted(&["192.0.2.53", "2001:db8::53"]) };
         Netfilter::open().unwrap().install(&ruleset(&wanted)).unwrap();
-        let mut wire = Wire::new(&wanted);
+        let mut wire = Link::new(&wanted);
         let counters = format!(
             "table netdev relayed {{\nchain far {{\ntype filter hook ingress device \"far\" priority 99;\n\
              ether daddr {PEER} counter comment \"dns\"\nether daddr {other} counter comment \"web\"\n}}\n}}\n"
@@ -246,7 +250,7 @@ fn services_are_relayed_independently() {
         ] {
             assert!(!wire.passes_in(&frame), "{frame:02x?}");
             // The relayed frames reach the far end before this sentinel does.
-            wire.send_and_wait(Way::Out, &ethernet(BROADCAST, SENTINEL_MAC, ETH_TEST, &[0; 46]));
+            wire.send_and_wait(Direction::Out, &ethernet(BROADCAST, SENTINEL_MAC, ETH_TEST, &[0; 46]));
             assert_eq!((counted("dns"), counted("web")), expected, "{frame:02x?}");
         }
     });

@@ -1,10 +1,10 @@
 //! Tests what happens to packets in each slice state, from ingress until after conntrack. Requires root.
 
-use crate::common::{fate::*, frame::*, *};
-use onemac_rules::{Lease, Service, SliceState, Wanted, netlink::Netfilter, ruleset};
+use crate::common::{frame::*, outcome::*, *};
+use onemac_rules::{DesiredState, Lease, Service, SliceState, netlink::Netfilter, ruleset};
 
 /// Sends every kind of packet and checks its outcome.
-fn expect(state: SliceState, tracked: bool, expected: &'static [(&str, Fate, Fate)]) {
+fn expect(state: SliceState, tracked: bool, expected: &'static [(&str, Outcome, Outcome)]) {
     in_namespace(move || {
         let mut host = Host::new(state, tracked);
         for (kind, by_itself, relayed) in expected {
@@ -16,13 +16,13 @@ fn expect(state: SliceState, tracked: bool, expected: &'static [(&str, Fate, Fat
                     (flooded(ethertype, &packet), by_itself, "by itself"),
                     (direct(ethertype, &packet), relayed, "relayed"),
                 ] {
-                    forget();
+                    flush_state();
                     if tracked {
-                        let_live();
+                        add_known_connections();
                     }
-                    let fate = host.fate(&frame);
+                    let fate = host.outcome(&frame);
                     assert_eq!(fate, *expected, "{state:?}, {kind} {how}, {ethertype:#x}");
-                    assert!(!host.astray, "{state:?}, {kind} {how}, {ethertype:#x}: by another device");
+                    assert!(!host.misdirected, "{state:?}, {kind} {how}, {ethertype:#x}: by another device");
                 }
             }
         }
@@ -35,27 +35,27 @@ fn expect(state: SliceState, tracked: bool, expected: &'static [(&str, Fate, Fat
 
 /// The kind of packet, its outcome when it arrives directly, and its outcome when it is sent to this host's own MAC
 /// address.
-type Expected = &'static [(&'static str, Fate, Fate)];
+type Expected = &'static [(&'static str, Outcome, Outcome)];
 
 #[test]
 #[ignore = "needs root"]
 fn own_accepts_everything() {
     const ALL: Expected = &[
-        ("opening", In, In),
-        ("opening again", In, In),
-        ("known", In, In),
-        ("strange", In, In),
-        ("error about a known one", In, In),
-        ("error about a strange one", In, In),
-        ("datagram", In, In),
-        ("echo", In, In),
-        ("orphaned", In, In),
+        ("opening", Accepted, Accepted),
+        ("opening again", Accepted, Accepted),
+        ("known", Accepted, Accepted),
+        ("strange", Accepted, Accepted),
+        ("error about a known one", Accepted, Accepted),
+        ("error about a strange one", Accepted, Accepted),
+        ("datagram", Accepted, Accepted),
+        ("echo", Accepted, Accepted),
+        ("orphaned", Accepted, Accepted),
     ];
     expect(SliceState::Own, true, ALL);
     expect(SliceState::Own, false, ALL);
     // Without connection tracking, these states behave like `Own`.
     expect(SliceState::Shared, false, ALL);
-    expect(SliceState::Heir, false, ALL);
+    expect(SliceState::Successor, false, ALL);
 }
 
 #[test]
@@ -83,14 +83,14 @@ fn shared_drops_unknown_connections() {
         SliceState::Shared,
         true,
         &[
-            ("opening", In, In),
-            ("opening again", In, In),
-            ("known", In, In),
+            ("opening", Accepted, Accepted),
+            ("opening again", Accepted, Accepted),
+            ("known", Accepted, Accepted),
             ("strange", Dropped, Dropped),
-            ("error about a known one", In, In),
-            ("error about a strange one", In, In),
-            ("datagram", In, In),
-            ("echo", In, In),
+            ("error about a known one", Accepted, Accepted),
+            ("error about a strange one", Accepted, Accepted),
+            ("datagram", Accepted, Accepted),
+            ("echo", Accepted, Accepted),
             ("orphaned", Dropped, Dropped),
         ],
     );
@@ -100,20 +100,20 @@ fn shared_drops_unknown_connections() {
 #[ignore = "needs root"]
 fn successor_drops_only_remote_connections() {
     expect(
-        SliceState::Heir,
+        SliceState::Successor,
         true,
         &[
-            ("opening", In, In),
-            ("opening again", In, In),
-            ("known", In, In),
+            ("opening", Accepted, Accepted),
+            ("opening again", Accepted, Accepted),
+            ("known", Accepted, Accepted),
             ("strange", Dropped, Dropped),
-            ("error about a known one", In, In),
-            ("error about a strange one", In, In),
-            ("datagram", In, In),
-            ("echo", In, In),
-            ("orphaned", In, In),
-            ("another's with such a port", In, In),
-            ("datagram with such a port", In, In),
+            ("error about a known one", Accepted, Accepted),
+            ("error about a strange one", Accepted, Accepted),
+            ("datagram", Accepted, Accepted),
+            ("echo", Accepted, Accepted),
+            ("orphaned", Accepted, Accepted),
+            ("another's with such a port", Accepted, Accepted),
+            ("datagram with such a port", Accepted, Accepted),
         ],
     );
 }
@@ -125,25 +125,25 @@ fn taking_accepts_direct_and_relayed_packets() {
         SliceState::Taking,
         true,
         &[
-            ("opening", In, In),
-            ("opening again", In, In),
-            ("known", In, In),
+            ("opening", Accepted, Accepted),
+            ("opening again", Accepted, Accepted),
+            ("known", Accepted, Accepted),
             ("strange", Dropped, Dropped),
-            ("error about a known one", In, In),
-            ("error about a strange one", In, In),
-            ("datagram", In, In),
-            ("echo", In, In),
+            ("error about a known one", Accepted, Accepted),
+            ("error about a strange one", Accepted, Accepted),
+            ("datagram", Accepted, Accepted),
+            ("echo", Accepted, Accepted),
         ],
     );
     expect(
         SliceState::Taking,
         false,
         &[
-            ("opening", In, In),
-            ("known", In, In),
-            ("error about a strange one", In, In),
-            ("datagram", In, In),
-            ("echo", In, In),
+            ("opening", Accepted, Accepted),
+            ("known", Accepted, Accepted),
+            ("error about a strange one", Accepted, Accepted),
+            ("datagram", Accepted, Accepted),
+            ("echo", Accepted, Accepted),
         ],
     );
 }
@@ -157,9 +157,9 @@ fn moving_accepts_only_local_connections() {
         &[
             ("opening", Dropped, Dropped),
             ("opening again", Dropped, Dropped),
-            ("known", In, In),
+            ("known", Accepted, Accepted),
             ("strange", Dropped, Dropped),
-            ("error about a known one", In, In),
+            ("error about a known one", Accepted, Accepted),
             ("error about a strange one", Dropped, Dropped),
             ("datagram", Dropped, Dropped),
             ("echo", Dropped, Dropped),
@@ -176,9 +176,9 @@ fn relaying_keeps_local_connections_and_relays_new_flows() {
         &[
             ("opening", Relayed, Dropped),
             ("opening again", Relayed, Dropped),
-            ("known", In, In),
+            ("known", Accepted, Accepted),
             ("strange", Dropped, Dropped),
-            ("error about a known one", In, In),
+            ("error about a known one", Accepted, Accepted),
             ("error about a strange one", Dropped, Dropped),
             ("datagram", Relayed, Dropped),
             ("echo", Relayed, Dropped),
@@ -190,7 +190,7 @@ fn relaying_keeps_local_connections_and_relays_new_flows() {
         &[
             ("opening", Relayed, Dropped),
             ("known", Relayed, Dropped),
-            ("error about a strange one", In, In),
+            ("error about a strange one", Accepted, Accepted),
             ("datagram", Relayed, Dropped),
             ("echo", Relayed, Dropped),
         ],
@@ -204,20 +204,25 @@ fn incoming_accepts_relayed_packets() {
         SliceState::Incoming,
         true,
         &[
-            ("opening", Dropped, In),
-            ("opening again", Dropped, In),
-            ("known", In, In),
-            ("strange", Dropped, In),
-            ("error about a known one", In, In),
-            ("error about a strange one", Dropped, In),
-            ("datagram", Dropped, In),
-            ("echo", Dropped, In),
+            ("opening", Dropped, Accepted),
+            ("opening again", Dropped, Accepted),
+            ("known", Accepted, Accepted),
+            ("strange", Dropped, Accepted),
+            ("error about a known one", Accepted, Accepted),
+            ("error about a strange one", Dropped, Accepted),
+            ("datagram", Dropped, Accepted),
+            ("echo", Dropped, Accepted),
         ],
     );
     expect(
         SliceState::Incoming,
         false,
-        &[("opening", Dropped, In), ("known", Dropped, In), ("datagram", Dropped, In), ("echo", Dropped, In)],
+        &[
+            ("opening", Dropped, Accepted),
+            ("known", Dropped, Accepted),
+            ("datagram", Dropped, Accepted),
+            ("echo", Dropped, Accepted),
+        ],
     );
 }
 
@@ -228,13 +233,13 @@ fn incoming_accepts_relayed_packets() {
 fn handles_arp_nd_and_fragments_in_each_state() {
     let cases = [
         (SliceState::Foreign, Dropped, Dropped),
-        (SliceState::Own, In, In),
-        (SliceState::Shared, In, In),
-        (SliceState::Heir, In, In),
-        (SliceState::Taking, In, In),
-        (SliceState::Moving, Dropped, In),
-        (SliceState::Relaying(PEER), In, In),
-        (SliceState::Incoming, Dropped, In),
+        (SliceState::Own, Accepted, Accepted),
+        (SliceState::Shared, Accepted, Accepted),
+        (SliceState::Successor, Accepted, Accepted),
+        (SliceState::Taking, Accepted, Accepted),
+        (SliceState::Moving, Dropped, Accepted),
+        (SliceState::Relaying(PEER), Accepted, Accepted),
+        (SliceState::Incoming, Dropped, Accepted),
     ];
     for (state, answered, fragment) in cases {
         in_namespace(move || {
@@ -278,7 +283,7 @@ fn arp_and_nd_reach_macvlan_as_unicast() {
             ethernet(BROADCAST, PROBE_MAC, ETH_ARP, &who_has),
             ethernet(GROUP_MAC, PROBE_MAC, ETH_IP6, &solicit),
         ] {
-            assert_eq!(host.passes(&frame), In);
+            assert_eq!(host.passes(&frame), Accepted);
         }
         let list = || run("nft", &["list", "table", "netdev", "asked"]);
         let end = std::time::Instant::now() + std::time::Duration::from_secs(10);
@@ -293,20 +298,20 @@ fn arp_and_nd_reach_macvlan_as_unicast() {
 #[test]
 #[ignore = "needs root"]
 fn fragments_of_a_segment_stay_together() {
-    let orphaned = |state| if state == SliceState::Heir { In } else { Dropped };
+    let orphaned = |state| if state == SliceState::Successor { Accepted } else { Dropped };
     for state in [
         SliceState::Moving,
         SliceState::Shared,
-        SliceState::Heir,
+        SliceState::Successor,
         SliceState::Taking,
         SliceState::Relaying(PEER),
     ] {
         in_namespace(move || {
             let mut host = Host::new(state, true);
-            let_live();
+            add_known_connections();
             let mut number = 0;
-            for (ports, fate) in [(LIVING, In), (STRANGE, Dropped), (ORPHANED, orphaned(state))] {
-                for (port, flags) in [(0x0202, SYN), (STRANGE.0, ACK), (ORPHANED.0, ACK)] {
+            for (ports, fate) in [(KNOWN, Accepted), (UNKNOWN, Dropped), (ORPHANED, orphaned(state))] {
+                for (port, flags) in [(0x0202, SYN), (UNKNOWN.0, ACK), (ORPHANED.0, ACK)] {
                     let payload = [&[0; 4][..], &u16::to_be_bytes(port), &[flags; 22]].concat();
                     let segment = tcp4(CLIENT4, ports, ACK, &payload)[20..].to_vec();
                     for turned in [false, true] {
@@ -324,8 +329,12 @@ fn fragments_of_a_segment_stay_together() {
                             pieces.reverse();
                         }
                         let what = format!("{state:?}, {ports:?}, then {port} {flags:#x}, turned {turned}");
-                        assert_eq!(host.fate(&pieces[0]), Dropped, "{what}: the first waits for the second");
-                        assert_eq!(host.fate(&pieces[1]), fate, "{what}");
+                        assert_eq!(
+                            host.outcome(&pieces[0]),
+                            Dropped,
+                            "{what}: the first waits for the second"
+                        );
+                        assert_eq!(host.outcome(&pieces[1]), fate, "{what}");
                     }
                 }
             }
@@ -337,22 +346,26 @@ fn fragments_of_a_segment_stay_together() {
 #[test]
 #[ignore = "needs root"]
 fn all_slice_states_drop_without_a_lease() {
-    for state in EACH {
+    for state in ALL_STATES {
         for tracked in [true, false] {
             in_namespace(move || {
                 let mut host = Host::new(state, tracked);
                 if tracked {
-                    let_live();
+                    add_known_connections();
                 }
                 let short = Lease { deadline_unix_ns: 1, ..lease() };
                 for over in ["no lease", "a deadline that is over"] {
                     match over {
                         "no lease" => host.netfilter.drop_lease().unwrap(),
-                        _ => drop(host.netfilter.renew(&Wanted { lease: Some(short), ..both() }).unwrap()),
+                        _ => drop(
+                            host.netfilter
+                                .renew(&DesiredState { lease: Some(short), ..dual_stack() })
+                                .unwrap(),
+                        ),
                     }
                     for (kind, ethertype, packet) in packets() {
                         for frame in [flooded(ethertype, &packet), direct(ethertype, &packet)] {
-                            let fate = host.fate(&frame);
+                            let fate = host.outcome(&frame);
                             assert_eq!(fate, Dropped, "{over}: {state:?}, tracked {tracked}, {kind}");
                         }
                     }
@@ -377,7 +390,7 @@ fn datagrams_are_not_tracked() {
         };
         for (kind, ethertype, packet) in packets() {
             if kind == "datagram" {
-                assert_eq!(host.fate(&flooded(ethertype, &packet)), In);
+                assert_eq!(host.outcome(&flooded(ethertype, &packet)), Accepted);
                 assert_eq!(count(), 0);
             }
         }
@@ -388,7 +401,7 @@ fn datagrams_are_not_tracked() {
             assert_eq!(count(), 0, "{vip}");
         }
         let _listener = std::net::TcpListener::bind("192.0.2.53:80").unwrap();
-        host.fate(&flooded(ETH_IP, &tcp4(CLIENT4, (6000, 80), SYN, &[])));
+        host.outcome(&flooded(ETH_IP, &tcp4(CLIENT4, (6000, 80), SYN, &[])));
         assert_ne!(count(), 0, "conntrack is not at work at all");
     });
 }
@@ -400,10 +413,10 @@ fn slice_states_are_read_back() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         assert_eq!(netfilter.read_back().unwrap(), None);
-        let service = Service { slices: (0..).zip(EACH).collect(), ..everything() };
-        let wanted = Wanted {
+        let service = Service { slices: (0..).zip(ALL_STATES).collect(), ..catch_all() };
+        let wanted = DesiredState {
             services: vec![service.clone()],
-            elsewhere: elsewhere(),
+            remote_connections: remote_connections(),
             ..wanted(&["192.0.2.53", "2001:db8::53"])
         };
         netfilter.install(&ruleset(&wanted)).unwrap();
@@ -411,12 +424,15 @@ fn slice_states_are_read_back() {
         let mut known = service.slices;
         known.retain(|_, state| *state != SliceState::Foreign);
         assert_eq!(found.services, [("default".to_owned(), known)].into());
-        assert_eq!(found.elsewhere, elsewhere());
+        assert_eq!(found.elsewhere, remote_connections());
         let left = found.lease.unwrap();
         let given = wanted.lease.unwrap();
         assert!(left.deadline_unix_ns <= given.deadline_unix_ns, "{left:?}");
-        assert!(left.deadline_unix_ns + LONGEST.as_nanos() as u64 / 16 > given.deadline_unix_ns, "{left:?}");
-        assert!(left.timeout <= LONGEST && left.timeout > LONGEST / 2, "{left:?}");
+        assert!(
+            left.deadline_unix_ns + MAX_LEASE.as_nanos() as u64 / 16 > given.deadline_unix_ns,
+            "{left:?}"
+        );
+        assert!(left.timeout <= MAX_LEASE && left.timeout > MAX_LEASE / 2, "{left:?}");
         assert_eq!(found.token, Some(token()));
         netfilter.drop_lease().unwrap();
         assert_eq!(netfilter.read_back().unwrap().unwrap().lease, None);

@@ -15,7 +15,7 @@ fn every_sysctl_is_documented() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/sysctls.md");
     let page = fs::read_to_string(path).unwrap();
     for (v4, v6) in [(true, true), (true, false)] {
-        for setting in onemac_rules::sysctl::wanted("DEVICE", "onemac0", v4, v6, true) {
+        for setting in onemac_rules::sysctl::for_interfaces("DEVICE", "onemac0", v4, v6, true) {
             let row = format!("`{}` | {} |", setting.path.replace("DEVICE", "*device*"), setting.value);
             assert!(page.contains(&row), "docs/reference/sysctls.md has no row {row}");
         }

@@ -3,7 +3,7 @@
 
 use crate::common::*;
 use onemac_rules::{
-    Service, SliceState, Token, Wanted,
+    DesiredState, Service, SliceState, Token,
     netlink::{Difference, Netfilter},
     ruleset,
 };
@@ -13,7 +13,7 @@ use onemac_rules::{
 #[ignore = "needs root"]
 fn verification_detects_each_kind_of_tampering() {
     in_namespace(|| {
-        let rules = ruleset(&onemac_rules::Wanted { just_moved: true, ..both() });
+        let rules = ruleset(&onemac_rules::DesiredState { just_moved: true, ..dual_stack() });
         let mut netfilter = Netfilter::open().unwrap();
         let table = "table netdev onemac";
         let rule_3 = rules.tables[0].chain("ingress").unwrap().rules[2].to_nft();
@@ -136,7 +136,7 @@ fn rule_handle(number: usize) -> String {
 #[ignore = "needs root"]
 fn verification_names_every_rule_of_a_flushed_chain() {
     in_namespace(|| {
-        let rules = ruleset(&both());
+        let rules = ruleset(&dual_stack());
         let mut netfilter = Netfilter::open().unwrap();
         netfilter.install(&rules).unwrap();
         run("nft", &["flush", "chain", "netdev", "onemac", "vip4"]);
@@ -157,33 +157,36 @@ fn verification_detects_any_parameter_change() {
     in_namespace(|| {
         run("ip", &["link", "set", "far", "up"]);
         let mut netfilter = Netfilter::open().unwrap();
-        netfilter.install(&ruleset(&both())).unwrap();
+        netfilter.install(&ruleset(&dual_stack())).unwrap();
         let with = |n, state| {
-            let mut service = both().services[0].clone();
+            let mut service = dual_stack().services[0].clone();
             service.slices.insert(n, state);
-            Wanted { services: vec![service], ..both() }
+            DesiredState { services: vec![service], ..dual_stack() }
         };
         for other in [
-            Wanted { seed: 1, ..both() },
-            Wanted { device: "far".into(), ..both() },
-            Wanted { slices: 128, ..both() },
-            Wanted { device_mac: [2, 0, 0, 0, 0, 9].into(), ..both() },
-            Wanted { cluster_mac: [2, 0, 0, 0, 0, 9].into(), ..both() },
-            Wanted { vips: wanted(&["192.0.2.54", "2001:db8::53"]).vips, ..both() },
-            Wanted { vips: wanted(&["192.0.2.53"]).vips, ..both() },
+            DesiredState { seed: 1, ..dual_stack() },
+            DesiredState { interface: "far".into(), ..dual_stack() },
+            DesiredState { slices: 128, ..dual_stack() },
+            DesiredState { interface_mac: [2, 0, 0, 0, 0, 9].into(), ..dual_stack() },
+            DesiredState { cluster_mac: [2, 0, 0, 0, 0, 9].into(), ..dual_stack() },
+            DesiredState { vips: wanted(&["192.0.2.54", "2001:db8::53"]).vips, ..dual_stack() },
+            DesiredState { vips: wanted(&["192.0.2.53"]).vips, ..dual_stack() },
             with(0, SliceState::Foreign),
             with(0, SliceState::Shared),
             with(1, SliceState::Relaying(PEER)),
-            Wanted { services: vec![Service { tracked: false, ..both().services[0].clone() }], ..both() },
-            Wanted { gossip: None, ..both() },
-            Wanted { gossip: Some("192.0.2.11:7947".parse().unwrap()), ..both() },
-            Wanted { gossip: Some("[2001:db8::11]:7946".parse().unwrap()), ..both() },
-            Wanted { longest_lease: LONGEST / 2, ..both() },
-            Wanted { token: Token::new([1; 8]), ..both() },
+            DesiredState {
+                services: vec![Service { tracked: false, ..dual_stack().services[0].clone() }],
+                ..dual_stack()
+            },
+            DesiredState { gossip: None, ..dual_stack() },
+            DesiredState { gossip: Some("192.0.2.11:7947".parse().unwrap()), ..dual_stack() },
+            DesiredState { gossip: Some("[2001:db8::11]:7946".parse().unwrap()), ..dual_stack() },
+            DesiredState { longest_lease: MAX_LEASE / 2, ..dual_stack() },
+            DesiredState { token: Token::new([1; 8]), ..dual_stack() },
         ] {
             let differences = netfilter.verify(&ruleset(&other)).unwrap();
             assert_ne!(differences, [], "not seen: {other:?}");
         }
-        assert_eq!(netfilter.verify(&ruleset(&both())).unwrap(), []);
+        assert_eq!(netfilter.verify(&ruleset(&dual_stack())).unwrap(), []);
     });
 }

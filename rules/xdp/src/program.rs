@@ -7,7 +7,7 @@ use aya::Ebpf;
 use aya::maps::{Array, HashMap, MapData, PerCpuArray};
 use aya::programs::{ProgramError, Xdp, loaded_programs};
 use nix::time::{ClockId, clock_gettime};
-use onemac_rules::Wanted;
+use onemac_rules::DesiredState;
 
 use crate::table::{Address, Port, Settings, Slices, Table};
 use crate::{Error, NAME, Result};
@@ -40,13 +40,13 @@ impl Program {
         let sum = of_all
             .map(|counts| counts.map(|counts| counts.iter().sum::<u64>()))
             .sum::<std::result::Result<_, _>>();
-        sum.map_err(|why| Error::Map { what: "read the counters", why: innermost(&why) })
+        sum.map_err(|why| Error::Map { what: "read the counters", why: root_cause(&why) })
     }
 }
 
 /// Handle to the XDP program's maps. The program drops packets only until the deadline set by [`Self::renew`]. Dropping
 /// this handle does not detach the program.
-pub struct Reject {
+pub struct XdpFilter {
     settings: Array<MapData, Settings>,
     vips: HashMap<MapData, Address, u8>,
     ports: Array<MapData, Port>,
@@ -56,7 +56,7 @@ pub struct Reject {
     until_ns: u64,
 }
 
-impl Reject {
+impl XdpFilter {
     /// Loads the program.
     ///
     /// # Errors
@@ -64,10 +64,10 @@ impl Reject {
     pub fn load() -> Result<(Self, Program)> {
         let refused = |why: &dyn std::fmt::Display| Error::Load(why.to_string());
         let mut bpf = Ebpf::load(OBJECT.ok_or(Error::NotBuilt)?).map_err(|e| refused(&e))?;
-        let (fd, id) = load_one(&mut bpf).map_err(|e| refused(&innermost(&e)))?;
+        let (fd, id) = load_one(&mut bpf).map_err(|e| refused(&root_cause(&e)))?;
         let mut map = |name| bpf.take_map(name).ok_or_else(|| Error::Load(format!("it has no map {name}")));
         let typed = |e: aya::maps::MapError| Error::Load(e.to_string());
-        let reject = Reject {
+        let reject = XdpFilter {
             settings: map("settings")?.try_into().map_err(typed)?,
             vips: map("vips")?.try_into().map_err(typed)?,
             ports: map("ports")?.try_into().map_err(typed)?,
@@ -82,10 +82,10 @@ impl Reject {
     ///
     /// # Errors
     /// Returns an error if a map cannot be written. The program may then drop packets that the new rules would accept.
-    pub fn prepare(&mut self, wanted: &Wanted) -> Result<()> {
+    pub fn prepare(&mut self, wanted: &DesiredState) -> Result<()> {
         let to = Table::new(wanted);
-        if self.held.is_like(&to) {
-            return self.write_slices(self.held.rejecting_in_both(&to).services);
+        if self.held.differs_only_in_slices(&to) {
+            return self.write_slices(self.held.intersection(&to).services);
         }
         // The VIPs or services are changing, so pass everything until the new rules are installed.
         self.write_settings(Settings::default())
@@ -95,12 +95,12 @@ impl Reject {
     ///
     /// # Errors
     /// Returns an error if a map cannot be written.
-    pub fn follow(&mut self, wanted: &Wanted) -> Result<()> {
+    pub fn commit(&mut self, wanted: &DesiredState) -> Result<()> {
         let to = Table::new(wanted);
-        if self.held.is_like(&to) {
+        if self.held.differs_only_in_slices(&to) {
             return self.write_slices(to.services);
         }
-        let failed = |why| Error::Map { what: "write the addresses and ports", why: innermost(&why) };
+        let failed = |why| Error::Map { what: "write the addresses and ports", why: root_cause(&why) };
         for gone in self.held.vips.difference(&to.vips) {
             self.vips.remove(gone).map_err(failed)?;
         }
@@ -127,14 +127,14 @@ impl Reject {
     }
 
     fn write_settings(&mut self, settings: Settings) -> Result<()> {
-        let failed = |why| Error::Map { what: "write the settings", why: innermost(&why) };
-        self.settings.set(0, settings.until(self.until_ns), 0).map_err(failed)?;
+        let failed = |why| Error::Map { what: "write the settings", why: root_cause(&why) };
+        self.settings.set(0, settings.with_deadline(self.until_ns), 0).map_err(failed)?;
         self.held.settings = settings;
         Ok(())
     }
 
     fn write_slices(&mut self, services: Vec<Slices>) -> Result<()> {
-        let failed = |why| Error::Map { what: "write the slices", why: innermost(&why) };
+        let failed = |why| Error::Map { what: "write the slices", why: root_cause(&why) };
         for (number, slices) in (0..).zip(&services) {
             if self.held.services.get(number as usize) != Some(slices) {
                 self.services.set(number, *slices, 0).map_err(failed)?;
@@ -170,7 +170,7 @@ pub fn is_ours(id: u32) -> bool {
 }
 
 /// Returns the message of an error's root cause, which is the reason given by the kernel.
-fn innermost(error: &dyn std::error::Error) -> String {
+fn root_cause(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;

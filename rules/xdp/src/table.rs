@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use onemac_rules::{Affinity, Protocol, Service, Wanted};
+use onemac_rules::{Affinity, DesiredState, Protocol, Service};
 
 const MAX_SLICES: usize = 4096;
 /// Maximum number of services, including the catch-all service.
@@ -30,7 +30,7 @@ pub(crate) struct Settings {
 
 impl Settings {
     /// Returns these settings with the given deadline.
-    pub fn until(self, until_ns: u64) -> Self {
+    pub fn with_deadline(self, until_ns: u64) -> Self {
         Settings { until_ns, ..self }
     }
 }
@@ -79,7 +79,7 @@ pub(crate) struct Table {
 
 impl Table {
     /// Builds the table that drops the same packets as the rules for `wanted`.
-    pub fn new(wanted: &Wanted) -> Self {
+    pub fn new(wanted: &DesiredState) -> Self {
         let rest = wanted.services.iter().find(|service| service.ports.is_none());
         let by_port: Vec<&Service> =
             wanted.services.iter().filter(|service| service.ports.is_some()).collect();
@@ -101,7 +101,7 @@ impl Table {
                 wanted,
                 !by_port.is_empty() || rest.is_some_and(|r| r.affinity == Affinity::ClientPort),
             ),
-            vips: judged(wanted).map(|vip| Address(words(vip))).collect(),
+            vips: filtered_vips(wanted).map(|vip| Address(words(vip))).collect(),
             ports: ports.into_iter().map(|(number, having)| (number, port(having))).collect(),
             // Service 0 must be the catch-all service. Without one, the program gets no services.
             services: if rest.is_none() {
@@ -113,14 +113,14 @@ impl Table {
     }
 
     /// Whether the tables differ only in their slices, so that the maps can be updated while packets are arriving.
-    pub fn is_like(&self, other: &Self) -> bool {
+    pub fn differs_only_in_slices(&self, other: &Self) -> bool {
         let affinities = |table: &Self| table.services.iter().map(|s| s.affinity).collect::<Vec<_>>();
         (&self.settings, &self.vips, &self.ports) == (&other.settings, &other.vips, &other.ports)
             && affinities(self) == affinities(other)
     }
 
     /// Returns a table that drops only the packets that both tables drop.
-    pub fn rejecting_in_both(&self, other: &Self) -> Self {
+    pub fn intersection(&self, other: &Self) -> Self {
         let mut both = self.clone();
         for (slices, others) in both.services.iter_mut().zip(&other.services) {
             slices.foreign.iter_mut().zip(others.foreign).for_each(|(bits, other)| *bits &= other);
@@ -144,9 +144,9 @@ impl Slices {
     }
 }
 
-fn settings(wanted: &Wanted, by_port: bool) -> Settings {
+fn settings(wanted: &DesiredState, by_port: bool) -> Settings {
     let of = |v4: bool| {
-        let vips: BTreeSet<IpAddr> = judged(wanted).filter(|vip| vip.is_ipv4() == v4).collect();
+        let vips: BTreeSet<IpAddr> = filtered_vips(wanted).filter(|vip| vip.is_ipv4() == v4).collect();
         let first = vips.first().map(|vip| words(*vip)).unwrap_or_default();
         (first, u8::from(!vips.is_empty()), u8::from(vips.len() > 1))
     };
@@ -157,9 +157,9 @@ fn settings(wanted: &Wanted, by_port: bool) -> Settings {
 
 /// Returns the VIPs whose packets the program filters. VIPs that have a dedicated service for all ports are left to the
 /// rules.
-fn judged(wanted: &Wanted) -> impl Iterator<Item = IpAddr> {
+fn filtered_vips(wanted: &DesiredState) -> impl Iterator<Item = IpAddr> {
     let is_left = |vip: &IpAddr| {
-        let mut whole = wanted.services.iter().filter(|service| service.takes_all());
+        let mut whole = wanted.services.iter().filter(|service| service.matches_all_ports());
         whole.any(|service| service.vips.is_empty() || service.vips.contains(vip))
     };
     wanted.vips.iter().copied().filter(move |vip| !is_left(vip))

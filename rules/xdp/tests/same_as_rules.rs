@@ -10,11 +10,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use common::{frame::*, wire::*, *};
+use common::{frame::*, link::*, *};
 use nix::libc;
-use onemac_rules::{Affinity, Protocol, Service, SliceState, Wanted, netlink::Netfilter, ruleset};
-use onemac_testkit::Dice;
-use onemac_xdp::{Program, Reject};
+use onemac_rules::{Affinity, DesiredState, Protocol, Service, SliceState, netlink::Netfilter, ruleset};
+use onemac_testkit::Rng;
+use onemac_xdp::{Program, XdpFilter};
 
 /// Ports used in test packets. Some of them belong to services.
 const PORTS: [u16; 5] = [53, 80, 443, 514, 4000];
@@ -27,20 +27,20 @@ const FRAMES: usize = 512;
 #[ignore = "needs root"]
 fn xdp_drops_only_what_the_rules_drop() {
     in_namespace(|| {
-        let (mut reject, program) = Reject::load().unwrap();
+        let (mut reject, program) = XdpFilter::load().unwrap();
         let mut netfilter = Netfilter::open().unwrap();
-        let mut dice = Dice::new(7);
+        let mut rng = Rng::new(7);
         let (mut wire, mut dropped) = (None, 0);
         for round in 0..24 {
             // In every other round, all slices are either owned or foreign, so the program and the rules must agree.
             let plain_states = round % 2 == 0;
-            let wanted = random_wanted(&mut dice, plain_states);
+            let wanted = random_desired_state(&mut rng, plain_states);
             netfilter.install(&ruleset(&wanted)).unwrap();
-            reject.follow(&wanted).unwrap();
+            reject.commit(&wanted).unwrap();
             reject.renew(Duration::from_secs(600)).unwrap();
-            let frames: Vec<Frame> = (0..FRAMES).map(|n| random_frame(&mut dice, &wanted, n)).collect();
+            let frames: Vec<Frame> = (0..FRAMES).map(|n| random_frame(&mut rng, &wanted, n)).collect();
             let sent: Vec<&[u8]> = frames.iter().map(|frame| &frame.bytes[..]).collect();
-            let passed = wire.get_or_insert_with(|| Wire::new(&wanted)).passed(&sent);
+            let passed = wire.get_or_insert_with(|| Link::new(&wanted)).passed(&sent);
             for (n, frame) in frames.iter().enumerate() {
                 let (drops, passes) = (drops(&program, &frame.bytes), passed.contains(&n));
                 assert!(
@@ -51,7 +51,7 @@ fn xdp_drops_only_what_the_rules_drop() {
                 assert!(
                     drops || !must,
                     "round {round}: only the rules drop {frame:02x?} of {}",
-                    about(&wanted)
+                    describe(&wanted)
                 );
                 dropped += u64::from(drops);
             }
@@ -66,37 +66,39 @@ fn xdp_drops_only_what_the_rules_drop() {
 #[ignore = "needs root"]
 fn passes_old_and_new_slices_during_rule_change() {
     in_namespace(|| {
-        let (mut reject, program) = Reject::load().unwrap();
-        let owning =
-            |slices: &[u32]| Wanted { services: vec![everything().owning(slices.iter().copied())], ..both() };
+        let (mut reject, program) = XdpFilter::load().unwrap();
+        let owning = |slices: &[u32]| DesiredState {
+            services: vec![catch_all().owning(slices.iter().copied())],
+            ..dual_stack()
+        };
         // Two clients in different slices.
-        let slice = |n: u8| Affinity::Client.slice_of([198, 51, 100, n].into(), None, 64, both().seed);
+        let slice = |n: u8| Affinity::Client.slice_of([198, 51, 100, n].into(), None, 64, dual_stack().seed);
         let (a, b) = (slice(1), slice(2));
         assert_ne!(a, b);
         let frame = |n: u8| {
             for_cluster(ETH_IP, &ip4([198, 51, 100, n].into(), VIP4, UDP, 0, &udp(4000, 53, &[0; 20])))
         };
         let dropped = || [drops(&program, &frame(1)), drops(&program, &frame(2))];
-        reject.follow(&owning(&[a])).unwrap();
+        reject.commit(&owning(&[a])).unwrap();
         assert_eq!(dropped(), [false, false], "it has no time yet");
         reject.renew(Duration::from_secs(600)).unwrap();
         assert_eq!(dropped(), [false, true]);
         reject.prepare(&owning(&[b])).unwrap();
         assert_eq!(dropped(), [false, false]);
-        reject.follow(&owning(&[b])).unwrap();
+        reject.commit(&owning(&[b])).unwrap();
         assert_eq!(dropped(), [true, false]);
         // When the VIP changes, nothing is dropped until the new rules are installed.
-        let moved = Wanted { vips: vec!["192.0.2.54".parse().unwrap()], ..owning(&[b]) };
+        let moved = DesiredState { vips: vec!["192.0.2.54".parse().unwrap()], ..owning(&[b]) };
         reject.prepare(&moved).unwrap();
         assert_eq!(dropped(), [false, false]);
-        reject.follow(&owning(&[b])).unwrap();
+        reject.commit(&owning(&[b])).unwrap();
         assert_eq!(dropped(), [true, false], "the change was refused");
         reject.renew(Duration::ZERO).unwrap();
         assert_eq!(dropped(), [false, false], "its time is over");
     });
 }
 
-fn about(wanted: &Wanted) -> String {
+fn describe(wanted: &DesiredState) -> String {
     let services = wanted.services.iter().map(|s| format!("{} {:?} {:?}", s.name, s.affinity, s.ports));
     format!("{:?}: {}", wanted.vips, services.collect::<Vec<_>>().join("; "))
 }
@@ -108,8 +110,8 @@ struct Frame {
     plain: bool,
 }
 
-fn random_wanted(dice: &mut Dice, plain_states: bool) -> Wanted {
-    let vips: &[&str] = dice
+fn random_desired_state(rng: &mut Rng, plain_states: bool) -> DesiredState {
+    let vips: &[&str] = rng
         .pick::<&[&str]>(&[
             &["192.0.2.53"],
             &["2001:db8::53"],
@@ -118,37 +120,37 @@ fn random_wanted(dice: &mut Dice, plain_states: bool) -> Wanted {
         ])
         .unwrap();
     let mut service = |name: &str, ports: Option<Vec<(Protocol, u16)>>| {
-        let affinity = *dice.pick(&[Affinity::Client, Affinity::Network, Affinity::ClientPort]).unwrap();
-        let tracked = dice.below(2) == 0;
+        let affinity = *rng.pick(&[Affinity::Client, Affinity::Network, Affinity::ClientPort]).unwrap();
+        let tracked = rng.below(2) == 0;
         let slices = (0..64).map(|slice| {
-            let state = match dice.below(3) {
+            let state = match rng.below(3) {
                 0 => SliceState::Own,
-                1 if !plain_states => *dice.pick(&EACH).unwrap(),
+                1 if !plain_states => *rng.pick(&ALL_STATES).unwrap(),
                 _ => SliceState::Foreign,
             };
             (slice, state)
         });
-        Service { slices: slices.collect(), affinity, ports, ..Service::everything(name, tracked) }
+        Service { slices: slices.collect(), affinity, ports, ..Service::catch_all(name, tracked) }
     };
     let mut services = vec![service("default", None)];
     services.push(service("one", Some(vec![(Protocol::Udp, 53), (Protocol::Tcp, 53), (Protocol::Tcp, 80)])));
     services.push(service("two", Some(vec![(Protocol::Udp, 80), (Protocol::Udp, 514)])));
-    services.truncate(1 + dice.below(3));
-    if !plain_states && dice.below(2) == 0 {
+    services.truncate(1 + rng.below(3));
+    if !plain_states && rng.below(2) == 0 {
         // Limit the services to one VIP, so that packets to the other VIPs go to the catch-all service.
         services.iter_mut().skip(1).for_each(|service| service.vips = vec![vips[0].parse().unwrap()]);
     }
-    Wanted { services, ..wanted(vips) }
+    DesiredState { services, ..wanted(vips) }
 }
 
-fn random_frame(dice: &mut Dice, wanted: &Wanted, number: usize) -> Frame {
-    let (from, to) = (PORTS[dice.below(5)], PORTS[dice.below(5)]);
-    let protocol = *dice.pick(&[UDP, UDP, TCP, TCP, ICMP, GRE, SCTP]).unwrap();
-    let host = dice.next_u64().to_be_bytes();
+fn random_frame(rng: &mut Rng, wanted: &DesiredState, number: usize) -> Frame {
+    let (from, to) = (PORTS[rng.below(5)], PORTS[rng.below(5)]);
+    let protocol = *rng.pick(&[UDP, UDP, TCP, TCP, ICMP, GRE, SCTP]).unwrap();
+    let host = rng.next_u64().to_be_bytes();
     let ends = udp(from, to, &[0; 24]);
-    let special = dice.below(8);
-    let vip = *dice.pick(&wanted.vips).unwrap();
-    let other = dice.below(16) == 0;
+    let special = rng.below(8);
+    let vip = *rng.pick(&wanted.vips).unwrap();
+    let other = rng.below(16) == 0;
     let (kind, packet) = match vip {
         IpAddr::V4(vip) => {
             let client = Ipv4Addr::new(198, 51, host[0], host[1]);
@@ -178,13 +180,13 @@ fn random_frame(dice: &mut Dice, wanted: &Wanted, number: usize) -> Frame {
         }
     };
     let mut bytes = for_cluster(kind, &packet);
-    wire::number(&mut bytes, number as u16);
+    link::tag_frame(&mut bytes, number as u16);
     let odd = special < 4 && !(special == 2 || kind == ETH_IP6 && special != 0);
-    match dice.below(12) {
+    match rng.below(12) {
         // Insert a VLAN tag.
         0 => drop(bytes.splice(12..12, [0x81, 0, 0, 20])),
         // Truncate the frame.
-        1 => bytes.truncate(14 + dice.below(bytes.len() - 14)),
+        1 => bytes.truncate(14 + rng.below(bytes.len() - 14)),
         _ => return Frame { bytes, plain: !odd && !other && [UDP, TCP].contains(&protocol) },
     }
     Frame { bytes, plain: false }

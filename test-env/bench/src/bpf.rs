@@ -29,9 +29,9 @@ const HELPER_GET_PRANDOM_U32: i32 = 7;
 
 /// Error returned when the kernel refuses to inject live frames even for root, as some hardened kernels do.
 #[derive(Debug)]
-pub struct Refused;
+pub struct LiveFramesUnsupported;
 
-impl std::fmt::Display for Refused {
+impl std::fmt::Display for LiveFramesUnsupported {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(
             "this kernel refuses BPF_PROG_RUN with live frames, also to root: nothing can be measured here",
@@ -39,7 +39,7 @@ impl std::fmt::Display for Refused {
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for LiveFramesUnsupported {}
 
 /// The XDP program's verdict for each frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,7 +173,7 @@ impl Program {
     ///
     /// # Errors
     /// Returns an error if the kernel rejects the map or the program, or if the rows do not match the fields.
-    pub fn mixed(action: Action, fields: &[Field], clients: &[Vec<u8>]) -> Result<Program> {
+    pub fn with_random_clients(action: Action, fields: &[Field], clients: &[Vec<u8>]) -> Result<Program> {
         ensure!(clients.len().is_power_of_two(), "{} clients: not a power of two", clients.len());
         ensure!(4 * fields.len() <= CLIENT_BYTES, "{} fields: at most {}", fields.len(), CLIENT_BYTES / 4);
         let map = client_map(fields, clients)?;
@@ -238,7 +238,7 @@ pub fn run(program: BorrowedFd<'_>, frame: &[u8], ifindex: u32, repeat: u32, bat
     };
     let done = bpf(BPF_PROG_TEST_RUN, &mut attr);
     if done.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EPERM)) && geteuid().is_root() {
-        return Err(Refused.into());
+        return Err(LiveFramesUnsupported.into());
     }
     done.with_context(|| {
         format!(
@@ -254,7 +254,7 @@ pub fn run(program: BorrowedFd<'_>, frame: &[u8], ifindex: u32, repeat: u32, bat
 ///
 /// # Errors
 /// Returns an error if the kernel rejects the program.
-pub fn only_drops() -> Result<OwnedFd> {
+pub fn load_drop_program() -> Result<OwnedFd> {
     load(&[insn(0xb7, 0, 0, 0, Action::Drop as i32), insn(0x95, 0, 0, 0, 0)])
 }
 

@@ -6,27 +6,27 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
-use onemac_rules::{Lease, Probes, Protocol, Service, SliceState, Wanted, ruleset};
+use onemac_rules::{DesiredState, Lease, Probes, Protocol, Service, SliceState, ruleset};
 
-use crate::lab::{self, CLUSTER_MAC, DEVICE, DEVICE_MAC, MULTICAST_MAC, VIP4, VIP6};
-use crate::product::{Product, Shape};
+use crate::lab::{self, CLUSTER_MAC, INTERFACE, INTERFACE_MAC, MULTICAST_MAC, VIP4, VIP6};
+use crate::product::{ClusterSize, OnemacCli};
 
 /// Contender names that the performance targets refer to.
 pub const BARE: &str = "bare ingress drop";
-pub const OURS: &str = "onemac";
-pub const OURS_FEW_SLICES: &str = "onemac, 16 slices";
-pub const OURS_MANY_SLICES: &str = "onemac, 4096 slices";
-pub const OURS_MANY_VIPS: &str = "onemac, 32 VIPs";
+pub const ONEMAC: &str = "onemac";
+pub const ONEMAC_FEW_SLICES: &str = "onemac, 16 slices";
+pub const ONEMAC_MANY_SLICES: &str = "onemac, 4096 slices";
+pub const ONEMAC_MANY_VIPS: &str = "onemac, 32 VIPs";
 pub const ONE_SERVICE: &str = "onemac, 1 service";
 pub const TWO_SERVICES: &str = "onemac, 2 services";
-pub const TWO_SERVICES_REST: &str = "onemac, 2 services, the rest";
+pub const TWO_SERVICES_CATCH_ALL: &str = "onemac, 2 services, the rest";
 pub const MANY_SERVICES: &str = "onemac, 32 services";
-pub const MANY_SERVICES_REST: &str = "onemac, 32 services, the rest";
+pub const MANY_SERVICES_CATCH_ALL: &str = "onemac, 32 services, the rest";
 pub const XT_CLUSTER: &str = "xt_cluster recipe";
 pub const XT_CLUSTER_EMULATED: &str = "xt_cluster recipe, EMULATED";
 
 /// Number of clients that are probed to find those that a contender rejects.
-pub const TRIED: u32 = 1024;
+pub const PROBED_CLIENTS: u32 = 1024;
 /// Number of rejected clients whose packets are timed, in random order. The injector requires a power of two. The
 /// number is large enough that lookups do not always hit the same entry.
 pub const CLIENTS: usize = 256;
@@ -44,7 +44,7 @@ enum Rules {
 
 /// The hook at which frames that pass the rules are observed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Witness {
+pub enum ObserverHook {
     /// After all other chains on the interface's ingress hook.
     Ingress,
     /// After all other chains on the input hook.
@@ -53,14 +53,14 @@ pub enum Witness {
 
 /// How to determine which clients a contender rejects.
 #[derive(Debug)]
-pub enum Share {
+pub enum RejectedClients {
     /// The contender owns no clients, so it rejects all of them.
-    None,
+    All,
     /// It rejects the clients that are not observed after its rules. At least one client must be observed.
-    Seen,
+    Unobserved,
     /// It rejects the clients that onemac reports. They cannot be found by observation, because onemac's rules pass no
     /// client unless an agent is renewing the lease.
-    Told(Vec<IpAddr>),
+    Listed(Vec<IpAddr>),
 }
 
 /// A ruleset under test, shown as one row of the results table.
@@ -69,15 +69,15 @@ pub struct Contender {
     /// Name shown in the results table.
     pub name: String,
     /// Human-readable description, included in the JSON output.
-    pub what: String,
+    pub description: String,
     /// Destination IP address of the test frames.
     pub vip: IpAddr,
     /// Destination MAC address of the test frames.
     pub mac: [u8; 6],
     /// Hook at which a rejected frame must not be seen.
-    pub witness: Witness,
+    pub witness: ObserverHook,
     /// The clients that this contender rejects.
-    pub share: Share,
+    pub share: RejectedClients,
     rules: Rules,
 }
 
@@ -85,11 +85,11 @@ impl Contender {
     fn new(name: &str, what: &str, rules: Rules) -> Contender {
         Contender {
             name: name.into(),
-            what: what.into(),
+            description: what.into(),
             vip: VIP4.into(),
             mac: CLUSTER_MAC,
-            witness: Witness::Ingress,
-            share: Share::Seen,
+            witness: ObserverHook::Ingress,
+            share: RejectedClients::Unobserved,
             rules,
         }
     }
@@ -144,38 +144,38 @@ impl Contender {
 ///
 /// # Errors
 /// Returns an error if onemac's rules cannot be generated.
-pub fn ours() -> Result<Vec<Contender>> {
-    let usual = Shape { slices: 1024, vips4: vips4(1), vips6: vec![VIP6] };
+pub fn onemac_contenders() -> Result<Vec<Contender>> {
+    let usual = ClusterSize { slices: 1024, vips4: vips4(1), vips6: vec![VIP6] };
     let shapes = [
-        (OURS, usual.clone()),
-        (OURS_FEW_SLICES, Shape { slices: 16, ..usual.clone() }),
-        (OURS_MANY_SLICES, Shape { slices: 4096, ..usual.clone() }),
-        (OURS_MANY_VIPS, Shape { vips4: vips4(32), ..usual.clone() }),
+        (ONEMAC, usual.clone()),
+        (ONEMAC_FEW_SLICES, ClusterSize { slices: 16, ..usual.clone() }),
+        (ONEMAC_MANY_SLICES, ClusterSize { slices: 4096, ..usual.clone() }),
+        (ONEMAC_MANY_VIPS, ClusterSize { vips4: vips4(32), ..usual.clone() }),
     ];
     let mut ours = Vec::new();
     for (name, shape) in &shapes {
-        let product = Product::new(shape)?;
+        let product = OnemacCli::new(shape)?;
         let what = format!(
             "the product's rules on one of four hosts: {} slices, {} VIPs",
             shape.slices,
             shape.vips4.len() + shape.vips6.len()
         );
         let mut row = Contender::new(name, &what, Rules::Nft(product.rules()?));
-        row.share = told(&product, row.vip)?;
+        row.share = list_rejected_clients(&product, row.vip)?;
         ours.push(row);
     }
-    let product = Product::new(&usual)?;
+    let product = OnemacCli::new(&usual)?;
     let mut v6 = Contender::new("onemac, IPv6", "as onemac, by IPv6", Rules::Nft(product.rules()?));
     v6.vip = VIP6.into();
-    v6.share = told(&product, v6.vip)?;
+    v6.share = list_rejected_clients(&product, v6.vip)?;
     ours.push(v6);
     Ok(ours)
 }
 
 /// Finds as many clients owned by other hosts as the measurement needs.
-fn told(product: &Product, vip: IpAddr) -> Result<Share> {
+fn list_rejected_clients(product: &OnemacCli, vip: IpAddr) -> Result<RejectedClients> {
     let mut rejected = Vec::new();
-    for number in 0..TRIED {
+    for number in 0..PROBED_CLIENTS {
         let client = client(vip, number);
         if product.rejects(client)? {
             rejected.push(client);
@@ -184,24 +184,24 @@ fn told(product: &Product, vip: IpAddr) -> Result<Share> {
             break;
         }
     }
-    Ok(Share::Told(rejected))
+    Ok(RejectedClients::Listed(rejected))
 }
 
 /// Renders rules for the given services with a valid lease, which `onemac plan` cannot print.
-fn of_services(services: Vec<Service>) -> String {
-    ruleset(&wanted(services)).to_nft()
+fn rules_for_services(services: Vec<Service>) -> String {
+    ruleset(&desired_state(services)).to_nft()
 }
 
 /// Returns the desired state of a host that has the given services and a valid lease.
-pub fn wanted(services: Vec<Service>) -> Wanted {
+pub fn desired_state(services: Vec<Service>) -> DesiredState {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Wanted {
+    DesiredState {
         table: onemac_rules::TABLE,
-        device: DEVICE.into(),
-        device_mac: DEVICE_MAC.into(),
+        interface: INTERFACE.into(),
+        interface_mac: INTERFACE_MAC.into(),
         indexes: Default::default(),
         prefixes: Default::default(),
-        shared: "onemac0".into(),
+        macvlan: "onemac0".into(),
         second_mask: false,
         cluster_mac: CLUSTER_MAC.into(),
         vips: vec![VIP4.into(), VIP6.into()],
@@ -213,9 +213,9 @@ pub fn wanted(services: Vec<Service>) -> Wanted {
         gateway: None,
         serves_directors: false,
         test_clients: Default::default(),
-        elsewhere: Default::default(),
+        remote_connections: Default::default(),
         just_moved: false,
-        inside: Default::default(),
+        internal_interfaces: Default::default(),
         gossip: None,
         probes: Some(Probes { port: 7946, ..Probes::default() }),
         // Each measurement starts with a fresh lease.
@@ -236,12 +236,12 @@ const LEASE: Duration = Duration::from_secs(3600);
 
 /// Returns contenders for onemac with varying numbers of services, where the host owns a quarter of each service's
 /// slices. The frames are addressed either to a port-based service or to the catch-all service.
-pub fn ours_by_port() -> Vec<Contender> {
+pub fn multi_service_contenders() -> Vec<Contender> {
     let quarter = |service: Service| service.owning((0..SLICES).step_by(4));
-    let rest = || quarter(Service::everything("default", true));
+    let rest = || quarter(Service::catch_all("default", true));
     // The frames go to UDP port 53, or TCP port 80.
     let theirs = |name: &str, ports: &[(Protocol, u16)]| {
-        quarter(Service { ports: Some(ports.to_vec()), ..Service::everything(name, true) })
+        quarter(Service { ports: Some(ports.to_vec()), ..Service::catch_all(name, true) })
     };
     let frames = || theirs("web", &[(Protocol::Udp, 53), (Protocol::Tcp, 80)]);
     let others = |count: u16| {
@@ -253,13 +253,13 @@ pub fn ours_by_port() -> Vec<Contender> {
     let rows = [
         (ONE_SERVICE, "one service", Vec::new()),
         (TWO_SERVICES, "frames for a service with a port", vec![frames()]),
-        (TWO_SERVICES_REST, "frames for the service that takes the rest", others(1).collect()),
+        (TWO_SERVICES_CATCH_ALL, "frames for the service that takes the rest", others(1).collect()),
         (MANY_SERVICES, "frames for a service with a port", others(30).chain([frames()]).collect()),
-        (MANY_SERVICES_REST, "frames for the service that takes the rest", others(31).collect()),
+        (MANY_SERVICES_CATCH_ALL, "frames for the service that takes the rest", others(31).collect()),
     ];
     rows.map(|(name, what, mut services)| {
         services.push(rest());
-        Contender::new(name, what, Rules::Nft(of_services(services)))
+        Contender::new(name, what, Rules::Nft(rules_for_services(services)))
     })
     .into()
 }
@@ -274,10 +274,10 @@ const SINK: &str =
 ///
 /// # Errors
 /// Returns an error if one of the additional rule `files` cannot be read.
-pub fn accepting(files: &[PathBuf]) -> Result<Vec<Contender>> {
+pub fn accepting_contenders(files: &[PathBuf]) -> Result<Vec<Contender>> {
     let all = |state, tracked| {
         let slices = (0..SLICES).map(|n| (n, state)).collect();
-        of_services(vec![Service { slices, ..Service::everything("default", tracked) }])
+        rules_for_services(vec![Service { slices, ..Service::catch_all("default", tracked) }])
     };
     let built_in = [
         ("no rules", "nothing but the end that all have", String::new()),
@@ -291,11 +291,11 @@ pub fn accepting(files: &[PathBuf]) -> Result<Vec<Contender>> {
             // Without rules, frames must be addressed to the interface's own MAC. With rules, such frames would cost
             // more because they are recorded.
             if text.is_empty() {
-                contender.mac = DEVICE_MAC;
+                contender.mac = INTERFACE_MAC;
             }
             *text += SINK;
         }
-        Contender { share: Share::None, witness: Witness::Input, ..contender }
+        Contender { share: RejectedClients::All, witness: ObserverHook::Input, ..contender }
     };
     let tried = files.iter().map(|file| Contender::from_file(file));
     built_in.into_iter().chain(tried).map(|contender| contender.map(accepting)).collect()
@@ -306,16 +306,16 @@ pub fn accepting(files: &[PathBuf]) -> Result<Vec<Contender>> {
 ///
 /// # Errors
 /// Returns an error if iptables is not installed.
-pub fn rivals(flavour: &str, emulate: bool) -> Result<Vec<Contender>> {
+pub fn baseline_contenders(flavour: &str, emulate: bool) -> Result<Vec<Contender>> {
     let bare = format!(
-        "table netdev bare {{\n chain ingress {{\n  type filter hook ingress device \"{DEVICE}\" priority 0; \
+        "table netdev bare {{\n chain ingress {{\n  type filter hook ingress device \"{INTERFACE}\" priority 0; \
          policy accept;\n  drop\n }}\n}}\n"
     );
     let what = "one nft rule at netdev ingress: drop";
     let mut bare4 = Contender::new(BARE, what, Rules::Nft(bare.clone()));
-    bare4.share = Share::None;
+    bare4.share = RejectedClients::All;
     let mut bare6 = Contender::new("bare ingress drop, IPv6", what, Rules::Nft(bare));
-    bare6.share = Share::None;
+    bare6.share = RejectedClients::All;
     bare6.vip = VIP6.into();
     Ok(vec![
         bare4,
@@ -331,9 +331,9 @@ pub fn rivals(flavour: &str, emulate: bool) -> Result<Vec<Contender>> {
 fn xt_cluster(flavour: &str, emulate: bool) -> Result<Contender> {
     let text = format!(
         "*mangle\n\
-         -A PREROUTING -i {DEVICE} -m cluster --cluster-total-nodes 4 --cluster-local-node 1 \
+         -A PREROUTING -i {INTERFACE} -m cluster --cluster-total-nodes 4 --cluster-local-node 1 \
          --cluster-hash-seed 0xdeadbeef -j MARK --set-mark 0xffff\n\
-         -A PREROUTING -i {DEVICE} -m mark ! --mark 0xffff -j DROP\n\
+         -A PREROUTING -i {INTERFACE} -m mark ! --mark 0xffff -j DROP\n\
          COMMIT\n"
     );
     let what =
@@ -350,14 +350,14 @@ fn xt_cluster(flavour: &str, emulate: bool) -> Result<Contender> {
         // The emulation uses the same hook and order as the original, and also takes the client address from conntrack.
         let text = format!(
             "table ip cluster {{\n chain prerouting {{\n  type filter hook prerouting priority mangle; policy \
-             accept;\n  iifname \"{DEVICE}\" jhash ct original ip saddr mod 4 seed 0xdeadbeef == 0 meta mark \
-             set 0xffff\n  iifname \"{DEVICE}\" meta mark != 0xffff drop\n }}\n}}\n"
+             accept;\n  iifname \"{INTERFACE}\" jhash ct original ip saddr mod 4 seed 0xdeadbeef == 0 meta mark \
+             set 0xffff\n  iifname \"{INTERFACE}\" meta mark != 0xffff drop\n }}\n}}\n"
         );
         let what = "NOT xt_cluster: two nft rules in its place that do the same (hash of conntrack's client)";
         cluster = Contender::new(XT_CLUSTER_EMULATED, what, Rules::Nft(text));
     }
     cluster.mac = MULTICAST_MAC;
-    cluster.witness = Witness::Input;
+    cluster.witness = ObserverHook::Input;
     Ok(cluster)
 }
 
@@ -375,8 +375,8 @@ fn recipe_2001(flavour: &str) -> Contender {
     let what = format!("six rules in filter INPUT, clients by address modulo 4 (iptables-{flavour})");
     let rules = Rules::Iptables { flavour: flavour.into(), text };
     let mut recipe = Contender::new("2001 recipe", &what, rules);
-    recipe.mac = DEVICE_MAC;
-    recipe.witness = Witness::Input;
+    recipe.mac = INTERFACE_MAC;
+    recipe.witness = ObserverHook::Input;
     recipe
 }
 

@@ -9,14 +9,13 @@ use anyhow::{Context, Result};
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
 use onemac_testkit::Netns;
-use onemac_testkit::command::finish_with_input;
 pub use onemac_testkit::command::run;
 pub use onemac_testkit::netns::sysctl;
 
 /// The interface that receives the frames.
-pub const DEVICE: &str = "service";
+pub const INTERFACE: &str = "service";
 /// The interface's own MAC address.
-pub const DEVICE_MAC: [u8; 6] = [0x02, 0, 0, 0, 0, 0x11];
+pub const INTERFACE_MAC: [u8; 6] = [0x02, 0, 0, 0, 0, 0x11];
 /// The cluster MAC address, as onemac derives it from the first VIP.
 pub const CLUSTER_MAC: [u8; 6] = [0x02, 0xbf, 192, 0, 2, 53];
 /// The cluster MAC address used in iptables-extensions(8).
@@ -56,7 +55,7 @@ impl Lab {
         ] {
             run("ip", &line.split(' ').collect::<Vec<_>>())?;
         }
-        let ifindex = nix::net::if_::if_nametoindex(DEVICE).context("index of the device just made")?;
+        let ifindex = nix::net::if_::if_nametoindex(INTERFACE).context("index of the device just made")?;
         Ok(Lab { ifindex })
     }
 }
@@ -78,5 +77,5 @@ pub fn pin(core: Option<usize>) -> Result<()> {
 /// # Errors
 /// Returns an error if the command cannot be started or fails. The error includes the command's stderr.
 pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<String> {
-    finish_with_input(Command::new(program).args(arguments), input)
+    onemac_testkit::command::run_with_input(Command::new(program).args(arguments), input)
 }

@@ -21,11 +21,11 @@ use anyhow::{Result, ensure};
 use clap::Parser;
 use onemac_testkit::{progress, say};
 
-use crate::bpf::Refused;
+use crate::bpf::LiveFramesUnsupported;
 use crate::contender::Contender;
 use crate::frame::Transport;
 use crate::lab::Lab;
-use crate::measure::Effort;
+use crate::measure::RunParams;
 
 /// Command-line arguments.
 #[derive(Parser, Debug)]
@@ -82,7 +82,7 @@ fn main() -> ExitCode {
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
             eprintln!("reject: {error:#}");
-            if error.downcast_ref::<Refused>().is_some() {
+            if error.downcast_ref::<LiveFramesUnsupported>().is_some() {
                 ExitCode::from(NOT_RUN)
             } else {
                 ExitCode::FAILURE
@@ -97,32 +97,32 @@ fn run(args: &Args) -> Result<bool> {
     ensure!(args.rounds > 0 && args.frames > 0, "--rounds and --frames must be at least 1");
     let _line = progress::show();
     let (rounds, frames) = if args.quick { (2, 20_000) } else { (args.rounds, args.frames) };
-    let effort = Effort { rounds, frames, batch: args.batch, transport: args.transport };
+    let effort = RunParams { rounds, frames, batch: args.batch, transport: args.transport };
     // Generate onemac's rules before entering the namespace, which is not needed for this step.
-    let ours = if args.accepted || args.xdp { Vec::new() } else { contender::ours()? };
+    let ours = if args.accepted || args.xdp { Vec::new() } else { contender::onemac_contenders()? };
     let lab = Lab::enter()?;
     lab::pin(args.core)?;
     let (figures, promises) = if args.xdp {
         xdp::measure(&lab, effort)?
     } else if args.accepted {
-        (measure::accepted(&lab, &contender::accepting(&args.tries)?, effort)?, Vec::new())
+        (measure::accepted(&lab, &contender::accepting_contenders(&args.tries)?, effort)?, Vec::new())
     } else {
-        let mut contenders = contender::rivals(&args.iptables, args.emulate_xt_cluster)?;
+        let mut contenders = contender::baseline_contenders(&args.iptables, args.emulate_xt_cluster)?;
         contenders.extend(ours);
-        contenders.extend(contender::ours_by_port());
+        contenders.extend(contender::multi_service_contenders());
         for file in &args.tries {
             contenders.push(Contender::from_file(file)?);
         }
         let figures = measure::all(&lab, &contenders, effort)?;
-        let promises = report::promises(&figures)?;
+        let promises = report::evaluate_targets(&figures)?;
         (figures, promises)
     };
-    let judged = !args.quick && !promises.is_empty();
-    let outcome = report::Outcome { figures, promises, effort, judged };
+    let enforced = !args.quick && !promises.is_empty();
+    let outcome = report::Outcome { figures, promises, effort, enforced };
     if args.json {
         say!("{}", outcome.json()?);
     } else {
         say!("{}", outcome.table().trim_end());
     }
-    Ok(outcome.held())
+    Ok(outcome.passed())
 }

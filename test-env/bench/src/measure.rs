@@ -10,13 +10,13 @@ use onemac_testkit::progress;
 use serde_json::Value;
 
 use crate::bpf::{Action, Program};
-use crate::contender::{CLIENTS, Contender, Share, TRIED, Witness, client};
+use crate::contender::{CLIENTS, Contender, ObserverHook, PROBED_CLIENTS, RejectedClients, client};
 use crate::frame::{self, Transport};
-use crate::lab::{self, DEVICE, Lab};
+use crate::lab::{self, INTERFACE, Lab};
 
 /// Parameters of a measurement.
 #[derive(Clone, Copy, Debug)]
-pub struct Effort {
+pub struct RunParams {
     /// Number of times each contender is measured.
     pub rounds: usize,
     /// Number of timed frames per contender in each round.
@@ -29,12 +29,12 @@ pub struct Effort {
 
 /// The result for one contender.
 #[derive(Debug)]
-pub struct Figure {
+pub struct Measurement {
     /// A copy of [`Contender::name`].
     pub name: String,
-    /// A copy of [`Contender::what`].
-    pub what: String,
-    /// Number of clients that passed, out of [`TRIED`]. This is zero for onemac, because its lease is not renewed here.
+    /// A copy of [`Contender::description`].
+    pub description: String,
+    /// Number of clients that passed, out of [`PROBED_CLIENTS`]. This is zero for onemac, because its lease is not renewed here.
     pub accepted_clients: usize,
     /// CPU time per frame in nanoseconds, with one value per round.
     pub ns: Vec<f64>,
@@ -52,20 +52,20 @@ struct Turn<'a> {
 ///
 /// # Errors
 /// Returns an error if a contender cannot be loaded or rejects the wrong clients, or if the injector does not work.
-pub fn all(lab: &Lab, contenders: &[Contender], effort: Effort) -> Result<Vec<Figure>> {
+pub fn all(lab: &Lab, contenders: &[Contender], effort: RunParams) -> Result<Vec<Measurement>> {
     let mut turns = Vec::new();
     for contender in contenders {
-        progress::tell(format!("trying out {}", contender.name));
+        progress::set_message(format!("trying out {}", contender.name));
         turns.push(prepare(lab, contender, effort)?);
     }
     rounds(lab, &turns, effort)
 }
 
-fn rounds(lab: &Lab, turns: &[Turn<'_>], effort: Effort) -> Result<Vec<Figure>> {
-    let times = in_turns(turns.len(), effort, |turn| time(lab, &turns[turn], effort))?;
-    let figure = |(turn, ns): (&Turn<'_>, _)| Figure {
+fn rounds(lab: &Lab, turns: &[Turn<'_>], effort: RunParams) -> Result<Vec<Measurement>> {
+    let times = run_interleaved(turns.len(), effort, |turn| time(lab, &turns[turn], effort))?;
+    let figure = |(turn, ns): (&Turn<'_>, _)| Measurement {
         name: turn.contender.name.clone(),
-        what: turn.contender.what.clone(),
+        description: turn.contender.description.clone(),
         accepted_clients: turn.accepted_clients,
         ns,
     };
@@ -76,11 +76,15 @@ fn rounds(lab: &Lab, turns: &[Turn<'_>], effort: Effort) -> Result<Vec<Figure>> 
 ///
 /// # Errors
 /// Propagates errors from `time`.
-pub fn in_turns(count: usize, effort: Effort, time: impl Fn(usize) -> Result<f64>) -> Result<Vec<Vec<f64>>> {
+pub fn run_interleaved(
+    count: usize,
+    effort: RunParams,
+    time: impl Fn(usize) -> Result<f64>,
+) -> Result<Vec<Vec<f64>>> {
     let mut times = vec![Vec::new(); count];
-    progress::tell("measuring");
+    progress::set_message("measuring");
     for round in 0..effort.rounds {
-        progress::part("round", round + 1, effort.rounds);
+        progress::set_stage("round", round + 1, effort.rounds);
         // Start each round with a different contender, so that the order does not bias the results.
         for turn in (0..count).map(|turn| (turn + round) % count) {
             times[turn].push(time(turn)?);
@@ -93,7 +97,7 @@ pub fn in_turns(count: usize, effort: Effort, time: impl Fn(usize) -> Result<f64
 ///
 /// # Errors
 /// Same as [`all`].
-pub fn accepted(lab: &Lab, contenders: &[Contender], effort: Effort) -> Result<Vec<Figure>> {
+pub fn accepted(lab: &Lab, contenders: &[Contender], effort: RunParams) -> Result<Vec<Measurement>> {
     let clients: Vec<IpAddr> = (0..CLIENTS as u32).map(|n| client(contenders[0].vip, n)).collect();
     if effort.transport == Transport::Ack {
         connect(&clients, contenders[0].vip)?;
@@ -103,8 +107,8 @@ pub fn accepted(lab: &Lab, contenders: &[Contender], effort: Effort) -> Result<V
         let program = mixed(contender, Action::Pass, &clients, effort.transport)?;
         let frame = frame::frame(contender.mac, clients[0], contender.vip, effort.transport);
         contender.load()?;
-        lab::run_with_input("nft", &["-f", "-"], &witness(contender, 50))?;
-        program.run(&frame, lab.ifindex, TRIED * 64, effort.batch)?;
+        lab::run_with_input("nft", &["-f", "-"], &observer_rules(contender, 50))?;
+        program.run(&frame, lab.ifindex, PROBED_CLIENTS * 64, effort.batch)?;
         let seen = seen(contender.witness)?;
         contender.unload()?;
         ensure!(
@@ -134,7 +138,7 @@ fn connect(clients: &[IpAddr], vip: IpAddr) -> Result<()> {
     lab::run_with_input("conntrack", &["--load-file", "-"], &lines).map(drop)
 }
 
-fn time(lab: &Lab, turn: &Turn, effort: Effort) -> Result<f64> {
+fn time(lab: &Lab, turn: &Turn, effort: RunParams) -> Result<f64> {
     turn.contender.load()?;
     turn.program.run(&turn.frame, lab.ifindex, effort.frames.div_ceil(10), effort.batch)?;
     let before = cpu_ns()?;
@@ -153,23 +157,23 @@ pub fn cpu_ns() -> Result<i64> {
 }
 
 /// Finds the clients that the contender rejects, and verifies that it drops their packets.
-fn prepare<'a>(lab: &Lab, contender: &'a Contender, effort: Effort) -> Result<Turn<'a>> {
+fn prepare<'a>(lab: &Lab, contender: &'a Contender, effort: RunParams) -> Result<Turn<'a>> {
     let about = || format!("trying out \"{}\"", contender.name);
-    let tried: Vec<IpAddr> = (0..TRIED).map(|number| client(contender.vip, number)).collect();
+    let tried: Vec<IpAddr> = (0..PROBED_CLIENTS).map(|number| client(contender.vip, number)).collect();
     let frame = frame::frame(contender.mac, tried[0], contender.vip, effort.transport);
     if contender.is_xdp() {
         let program = mixed(contender, Action::Drop, &tried, effort.transport)?;
         return Ok(Turn { contender, frame, program, accepted_clients: 0 });
     }
     // With 64 frames per client, the probability that some client is never picked is 1e-25.
-    let frames = TRIED * 64;
+    let frames = PROBED_CLIENTS * 64;
     let all = mixed(contender, Action::Pass, &tried, effort.transport)?;
     let feed = |program: &Program, rules: bool| -> Result<BTreeSet<IpAddr>> {
         contender.unload()?;
         if rules {
             contender.load()?;
         }
-        lab::run_with_input("nft", &["-f", "-"], &witness(contender, 1000))?;
+        lab::run_with_input("nft", &["-f", "-"], &observer_rules(contender, 1000))?;
         program.run(&frame, lab.ifindex, frames, effort.batch)?;
         let seen = seen(contender.witness)?;
         contender.unload()?;
@@ -185,19 +189,19 @@ fn prepare<'a>(lab: &Lab, contender: &'a Contender, effort: Effort) -> Result<Tu
     );
     let accepted = feed(&all, true).with_context(about)?;
     let rejected: Vec<IpAddr> = match &contender.share {
-        Share::Told(clients) => clients.clone(),
-        Share::None | Share::Seen => {
+        RejectedClients::Listed(clients) => clients.clone(),
+        RejectedClients::All | RejectedClients::Unobserved => {
             tried.into_iter().filter(|client| !accepted.contains(client)).take(CLIENTS).collect()
         }
     };
     ensure!(
-        !accepted.is_empty() || !matches!(contender.share, Share::Seen),
+        !accepted.is_empty() || !matches!(contender.share, RejectedClients::Unobserved),
         "{}: it lets no client pass, so what it drops is not somebody else's share",
         about()
     );
     ensure!(
         rejected.len() == CLIENTS,
-        "{}: it rejects only {} clients of {TRIED}, {CLIENTS} are needed",
+        "{}: it rejects only {} clients of {PROBED_CLIENTS}, {CLIENTS} are needed",
         about(),
         rejected.len()
     );
@@ -214,31 +218,31 @@ fn mixed(contender: &Contender, action: Action, clients: &[IpAddr], transport: T
         .map(|client| frame::frame(contender.mac, *client, contender.vip, transport))
         .map(|frame| frame::row(&frame, &fields))
         .collect();
-    Program::mixed(action, &fields, &rows)
+    Program::with_random_clients(action, &fields, &rows)
 }
 
 /// Returns rules that record the clients they see. They run after all chains with a lower priority value.
-fn witness(contender: &Contender, priority: i32) -> String {
+fn observer_rules(contender: &Contender, priority: i32) -> String {
     let (kind, saddr) = match contender.vip {
         IpAddr::V4(_) => ("ipv4_addr", "ip saddr"),
         IpAddr::V6(_) => ("ipv6_addr", "ip6 saddr"),
     };
-    let (family, hook) = witness_place(contender.witness);
+    let (family, hook) = observer_family_and_hook(contender.witness);
     format!(
-        "table {family} witness {{\n set seen {{ type {kind}; size {TRIED}; flags dynamic; }}\n chain last \
+        "table {family} witness {{\n set seen {{ type {kind}; size {PROBED_CLIENTS}; flags dynamic; }}\n chain last \
          {{\n  type filter hook {hook} priority {priority}; policy accept;\n  add @seen {{ {saddr} }} drop\n }}\n}}\n"
     )
 }
 
-fn witness_place(witness: Witness) -> (&'static str, String) {
+fn observer_family_and_hook(witness: ObserverHook) -> (&'static str, String) {
     match witness {
-        Witness::Ingress => ("netdev", format!("ingress device \"{DEVICE}\"")),
-        Witness::Input => ("ip", "input".into()),
+        ObserverHook::Ingress => ("netdev", format!("ingress device \"{INTERFACE}\"")),
+        ObserverHook::Input => ("ip", "input".into()),
     }
 }
 
-fn seen(witness: Witness) -> Result<BTreeSet<IpAddr>> {
-    let (family, _) = witness_place(witness);
+fn seen(witness: ObserverHook) -> Result<BTreeSet<IpAddr>> {
+    let (family, _) = observer_family_and_hook(witness);
     let text = lab::run("nft", &["-j", "list", "set", family, "witness", "seen"])?;
     let listed: Value = serde_json::from_str(&text).context("nft's JSON of the witness's set")?;
     let sets = listed["nftables"].as_array().context("nft's JSON has no `nftables` list")?;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use crate::lab::{self, DEVICE};
+use crate::lab::{self, INTERFACE};
 
 /// The host whose rules are measured, and the list of live hosts. Each host owns a quarter of the slices.
 const HOST: &str = "a";
@@ -15,7 +15,7 @@ const ALIVE: &str = "a,b,c,d";
 
 /// The size parameters of a cluster.
 #[derive(Clone, Debug)]
-pub struct Shape {
+pub struct ClusterSize {
     /// Number of slices in the client hash space.
     pub slices: u32,
     /// IPv4 VIPs. The cluster MAC is derived from the first one.
@@ -25,26 +25,26 @@ pub struct Shape {
 }
 
 /// A cluster configuration in a temporary directory that is removed on drop.
-pub struct Product {
+pub struct OnemacCli {
     binary: String,
     directory: PathBuf,
     file: String,
 }
 
-impl Drop for Product {
+impl Drop for OnemacCli {
     fn drop(&mut self) {
         // No later step depends on the removal, so an error is ignored.
         let _ = std::fs::remove_dir_all(&self.directory);
     }
 }
 
-impl Product {
+impl OnemacCli {
     /// Writes a cluster configuration with the given parameters. Uses the binary named by `ONEMAC_BIN`, or else the one
     /// next to this executable.
     ///
     /// # Errors
     /// Returns an error if the binary is missing or the configuration cannot be written.
-    pub fn new(shape: &Shape) -> Result<Product> {
+    pub fn new(shape: &ClusterSize) -> Result<OnemacCli> {
         let beside = std::env::current_exe().context("finding this program")?.with_file_name("onemac");
         let binary = std::env::var_os("ONEMAC_BIN").map_or(beside, PathBuf::from);
         ensure!(
@@ -56,10 +56,10 @@ impl Product {
         let directory = std::env::temp_dir().join(name);
         std::fs::create_dir(&directory).with_context(|| format!("making {}", directory.display()))?;
         let file = directory.join("cluster.yaml").display().to_string();
-        let product = Product { binary: binary.display().to_string(), directory, file };
+        let product = OnemacCli { binary: binary.display().to_string(), directory, file };
         // A fixed secret keeps the seed, the slice owners and the selected clients the same in every run.
         write(&product.directory.join("secret.key"), &"5e".repeat(32))?;
-        write(Path::new(&product.file), &definition(shape))?;
+        write(Path::new(&product.file), &config(shape))?;
         Ok(product)
     }
 
@@ -68,7 +68,7 @@ impl Product {
     /// # Errors
     /// Returns an error if `onemac plan` fails or prints unexpected output.
     pub fn rules(&self) -> Result<String> {
-        let plan = self.ask(&["plan", &self.file, "--host", HOST, "--alive", ALIVE, "--json"])?;
+        let plan = self.run_json(&["plan", &self.file, "--host", HOST, "--alive", ALIVE, "--json"])?;
         let text = plan["nft"].as_str().context("`onemac plan --json` printed no `nft`")?;
         Ok(text.to_string())
     }
@@ -79,18 +79,18 @@ impl Product {
     /// Returns an error if `onemac owner` fails or prints unexpected output.
     pub fn rejects(&self, client: IpAddr) -> Result<bool> {
         let client = client.to_string();
-        let said = self.ask(&["owner", &client, "--config", &self.file, "--alive", ALIVE, "--json"])?;
+        let said = self.run_json(&["owner", &client, "--config", &self.file, "--alive", ALIVE, "--json"])?;
         let owner = said["owner"].as_str().context("`onemac owner --json` printed no `owner`")?;
         Ok(owner != HOST)
     }
 
-    fn ask(&self, arguments: &[&str]) -> Result<Value> {
+    fn run_json(&self, arguments: &[&str]) -> Result<Value> {
         let said = lab::run(&self.binary, arguments)?;
         serde_json::from_str(&said).with_context(|| format!("JSON of `onemac {}`", arguments.join(" ")))
     }
 }
 
-fn definition(shape: &Shape) -> String {
+fn config(shape: &ClusterSize) -> String {
     let vips4 = shape.vips4.iter().map(|vip| IpAddr::V4(*vip));
     let vips6 = shape.vips6.iter().map(|vip| IpAddr::V6(*vip));
     let vips: Vec<String> = vips4.chain(vips6).map(|vip| format!("\"{vip}\"")).collect();
@@ -101,7 +101,7 @@ fn definition(shape: &Shape) -> String {
     );
     for (number, name) in ALIVE.split(',').enumerate() {
         text += &format!(
-            "  - {{ name: {name}, gossip: \"192.0.2.{}:7946\", interface: {DEVICE} }}\n",
+            "  - {{ name: {name}, gossip: \"192.0.2.{}:7946\", interface: {INTERFACE} }}\n",
             11 + number
         );
     }

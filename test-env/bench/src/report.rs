@@ -4,35 +4,35 @@ use anyhow::{Context, Result};
 use serde_json::json;
 
 use crate::contender::{
-    BARE, MANY_SERVICES, MANY_SERVICES_REST, ONE_SERVICE, OURS, OURS_FEW_SLICES, OURS_MANY_SLICES,
-    OURS_MANY_VIPS, TWO_SERVICES, TWO_SERVICES_REST, XT_CLUSTER, XT_CLUSTER_EMULATED,
+    BARE, MANY_SERVICES, MANY_SERVICES_CATCH_ALL, ONE_SERVICE, ONEMAC, ONEMAC_FEW_SLICES, ONEMAC_MANY_SLICES,
+    ONEMAC_MANY_VIPS, TWO_SERVICES, TWO_SERVICES_CATCH_ALL, XT_CLUSTER, XT_CLUSTER_EMULATED,
 };
-use crate::measure::{Effort, Figure};
+use crate::measure::{Measurement, RunParams};
 
 /// Maximum cost, as a multiple of the bare drop rule.
-const MOST_OF_BARE: f64 = 1.35;
+const MAX_RATIO_TO_BARE: f64 = 1.35;
 /// Maximum cost, as a multiple of the `xt_cluster` recipe. The original goal was one third, but no nftables rule can
 /// achieve that, because a bare drop already costs 0.39 of the recipe (docs/figures.md). This limit protects the ratio
 /// that was achieved.
-const MOST_OF_XT_CLUSTER: f64 = 0.6;
+const MAX_RATIO_TO_XT_CLUSTER: f64 = 0.6;
 /// Maximum ratio between two costs that are expected to be equal.
-const MOST_DIFFERENCE: f64 = 1.05;
+const MAX_VARIATION_RATIO: f64 = 1.05;
 /// Maximum cost with any number of services, as a multiple of the cost with one service.
-const MOST_OF_ONE_SERVICE: f64 = 1.1;
+const MAX_RATIO_TO_ONE_SERVICE: f64 = 1.1;
 
 /// A performance target and its measured ratio.
 #[derive(Debug)]
-pub struct Promise {
+pub struct Target {
     /// Description of the target.
-    pub says: String,
+    pub description: String,
     /// Highest ratio allowed.
     pub at_most: f64,
     /// Measured ratio.
     pub measured: f64,
 }
 
-impl Promise {
-    fn held(&self) -> bool {
+impl Target {
+    fn passed(&self) -> bool {
         self.measured <= self.at_most
     }
 }
@@ -41,46 +41,50 @@ impl Promise {
 #[derive(Debug)]
 pub struct Outcome {
     /// One result per contender.
-    pub figures: Vec<Figure>,
+    pub figures: Vec<Measurement>,
     /// The performance targets with their measured ratios.
-    pub promises: Vec<Promise>,
+    pub promises: Vec<Target>,
     /// Parameters of the measurement.
-    pub effort: Effort,
+    pub effort: RunParams,
     /// Whether the targets are enforced. False for a quick run.
-    pub judged: bool,
+    pub enforced: bool,
 }
 
 /// Evaluates the project's performance targets against the given results.
 ///
 /// # Errors
 /// Returns an error if a contender that a target refers to was not measured.
-pub fn promises(figures: &[Figure]) -> Result<Vec<Promise>> {
+pub fn evaluate_targets(figures: &[Measurement]) -> Result<Vec<Target>> {
     let cluster = if find(figures, XT_CLUSTER).is_ok() { XT_CLUSTER } else { XT_CLUSTER_EMULATED };
     let mut promises = Vec::new();
-    for (of, at_most) in [(BARE, MOST_OF_BARE), (cluster, MOST_OF_XT_CLUSTER)] {
-        let measured = ratio(find(figures, OURS)?, find(figures, of)?);
-        promises.push(Promise { says: format!("{OURS} / {of}"), at_most, measured });
+    for (of, at_most) in [(BARE, MAX_RATIO_TO_BARE), (cluster, MAX_RATIO_TO_XT_CLUSTER)] {
+        let measured = ratio(find(figures, ONEMAC)?, find(figures, of)?);
+        promises.push(Target { description: format!("{ONEMAC} / {of}"), at_most, measured });
     }
-    for (one, other) in [(OURS_MANY_SLICES, OURS_FEW_SLICES), (OURS_MANY_VIPS, OURS)] {
+    for (one, other) in [(ONEMAC_MANY_SLICES, ONEMAC_FEW_SLICES), (ONEMAC_MANY_VIPS, ONEMAC)] {
         let forth = ratio(find(figures, one)?, find(figures, other)?);
         let measured = forth.max(1.0 / forth);
-        let says = format!("{one} and {other}, slower / faster");
-        promises.push(Promise { says, at_most: MOST_DIFFERENCE, measured });
+        let description = format!("{one} and {other}, slower / faster");
+        promises.push(Target { description, at_most: MAX_VARIATION_RATIO, measured });
     }
-    for many in [TWO_SERVICES, TWO_SERVICES_REST, MANY_SERVICES, MANY_SERVICES_REST] {
+    for many in [TWO_SERVICES, TWO_SERVICES_CATCH_ALL, MANY_SERVICES, MANY_SERVICES_CATCH_ALL] {
         let measured = ratio(find(figures, many)?, find(figures, ONE_SERVICE)?);
-        promises.push(Promise { says: format!("{many} / 1"), at_most: MOST_OF_ONE_SERVICE, measured });
+        promises.push(Target {
+            description: format!("{many} / 1"),
+            at_most: MAX_RATIO_TO_ONE_SERVICE,
+            measured,
+        });
     }
     Ok(promises)
 }
 
-fn find<'a>(figures: &'a [Figure], name: &str) -> Result<&'a Figure> {
+fn find<'a>(figures: &'a [Measurement], name: &str) -> Result<&'a Measurement> {
     figures.iter().find(|figure| figure.name == name).with_context(|| format!("\"{name}\" was not measured"))
 }
 
 /// Returns the cost of `one` as a multiple of `other`. This is the median of the per-round ratios, so a temporary
 /// slowdown of the machine affects both sides equally.
-pub fn ratio(one: &Figure, other: &Figure) -> f64 {
+pub fn ratio(one: &Measurement, other: &Measurement) -> f64 {
     quantile(&one.ns.iter().zip(&other.ns).map(|(one, other)| one / other).collect::<Vec<_>>(), 0.5)
 }
 
@@ -94,8 +98,8 @@ fn quantile(values: &[f64], share: f64) -> f64 {
 
 impl Outcome {
     /// Returns whether every target was met or the targets were not checked.
-    pub fn held(&self) -> bool {
-        !self.judged || self.promises.iter().all(Promise::held)
+    pub fn passed(&self) -> bool {
+        !self.enforced || self.promises.iter().all(Target::passed)
     }
 
     /// Formats the results as a human-readable table.
@@ -120,13 +124,13 @@ impl Outcome {
             self.effort.rounds, self.effort.frames, self.effort.transport, self.effort.batch
         );
         for promise in &self.promises {
-            let verdict = match (self.judged, promise.held()) {
+            let verdict = match (self.enforced, promise.passed()) {
                 (false, _) => "not checked",
                 (true, true) => "ok",
                 (true, false) => "FAILED",
             };
-            let Promise { says, at_most, measured } = promise;
-            text += &format!("{verdict}: {says}: {measured:.3}, at most {at_most:.3}\n");
+            let Target { description, at_most, measured } = promise;
+            text += &format!("{verdict}: {description}: {measured:.3}, at most {at_most:.3}\n");
         }
         text
     }
@@ -142,7 +146,7 @@ impl Outcome {
             .map(|figure| {
                 json!({
                     "name": figure.name,
-                    "what": figure.what,
+                    "what": figure.description,
                     "accepted_clients": figure.accepted_clients,
                     "median_ns": quantile(&figure.ns, 0.5),
                     "p10_ns": quantile(&figure.ns, 0.1),
@@ -155,10 +159,10 @@ impl Outcome {
             .iter()
             .map(|promise| {
                 json!({
-                    "says": promise.says,
+                    "says": promise.description,
                     "at_most": promise.at_most,
                     "measured": promise.measured,
-                    "held": promise.held(),
+                    "held": promise.passed(),
                 })
             })
             .collect();
@@ -167,8 +171,8 @@ impl Outcome {
             "frames": self.effort.frames,
             "batch": self.effort.batch,
             "transport": format!("{:?}", self.effort.transport).to_lowercase(),
-            "judged": self.judged,
-            "held": self.held(),
+            "judged": self.enforced,
+            "held": self.passed(),
             "figures": figures,
             "promises": promises,
         });
@@ -181,10 +185,10 @@ mod tests {
     use super::*;
     use crate::frame::Transport;
 
-    const EFFORT: Effort = Effort { rounds: 1, frames: 1, batch: 1, transport: Transport::Udp };
+    const EFFORT: RunParams = RunParams { rounds: 1, frames: 1, batch: 1, transport: Transport::Udp };
 
-    fn figure(name: &str, ns: &[f64]) -> Figure {
-        Figure { name: name.into(), what: String::new(), accepted_clients: 0, ns: ns.to_vec() }
+    fn figure(name: &str, ns: &[f64]) -> Measurement {
+        Measurement { name: name.into(), description: String::new(), accepted_clients: 0, ns: ns.to_vec() }
     }
 
     fn outcome(ours: f64, cluster: f64, many_vips: f64) -> Outcome {
@@ -195,31 +199,31 @@ mod tests {
         let figures = vec![
             figure(BARE, &[100.0]),
             figure(XT_CLUSTER, &[cluster]),
-            figure(OURS, &[ours]),
-            figure(OURS_FEW_SLICES, &[ours]),
-            figure(OURS_MANY_SLICES, &[ours]),
-            figure(OURS_MANY_VIPS, &[many_vips]),
+            figure(ONEMAC, &[ours]),
+            figure(ONEMAC_FEW_SLICES, &[ours]),
+            figure(ONEMAC_MANY_SLICES, &[ours]),
+            figure(ONEMAC_MANY_VIPS, &[many_vips]),
             figure(ONE_SERVICE, &[ours]),
             figure(TWO_SERVICES, &[ours]),
-            figure(TWO_SERVICES_REST, &[ours]),
+            figure(TWO_SERVICES_CATCH_ALL, &[ours]),
             figure(MANY_SERVICES, &[services]),
-            figure(MANY_SERVICES_REST, &[ours]),
+            figure(MANY_SERVICES_CATCH_ALL, &[ours]),
         ];
-        let promises = promises(&figures).unwrap();
-        Outcome { figures, promises, effort: EFFORT, judged: true }
+        let promises = evaluate_targets(&figures).unwrap();
+        Outcome { figures, promises, effort: EFFORT, enforced: true }
     }
 
     #[test]
     fn each_target_can_fail() {
-        assert!(outcome(135.0, 226.0, 141.0).held());
-        assert!(!outcome(136.0, 500.0, 136.0).held(), "dearer than 1.35 times the bare drop");
-        assert!(!outcome(135.0, 220.0, 135.0).held(), "dearer than 0.6 of xt_cluster");
-        assert!(!outcome(120.0, 405.0, 130.0).held(), "32 VIPs dearer than one");
-        assert!(!outcome(120.0, 405.0, 110.0).held(), "one VIP dearer than 32");
-        assert!(of_services(120.0, 405.0, 120.0, 132.0).held());
-        assert!(!of_services(120.0, 405.0, 120.0, 133.0).held(), "32 services dearer than 1.1 times one");
-        let quick = Outcome { judged: false, ..outcome(200.0, 200.0, 300.0) };
-        assert!(quick.held() && quick.table().contains("not checked"));
+        assert!(outcome(135.0, 226.0, 141.0).passed());
+        assert!(!outcome(136.0, 500.0, 136.0).passed(), "dearer than 1.35 times the bare drop");
+        assert!(!outcome(135.0, 220.0, 135.0).passed(), "dearer than 0.6 of xt_cluster");
+        assert!(!outcome(120.0, 405.0, 130.0).passed(), "32 VIPs dearer than one");
+        assert!(!outcome(120.0, 405.0, 110.0).passed(), "one VIP dearer than 32");
+        assert!(of_services(120.0, 405.0, 120.0, 132.0).passed());
+        assert!(!of_services(120.0, 405.0, 120.0, 133.0).passed(), "32 services dearer than 1.1 times one");
+        let quick = Outcome { enforced: false, ..outcome(200.0, 200.0, 300.0) };
+        assert!(quick.passed() && quick.table().contains("not checked"));
     }
 
     #[test]

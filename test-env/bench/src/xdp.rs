@@ -12,23 +12,23 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_rules::{Affinity, Service, Wanted};
-use onemac_xdp::Reject;
+use onemac_rules::{Affinity, DesiredState, Service};
+use onemac_xdp::XdpFilter;
 
-use crate::bpf::{self, Refused};
+use crate::bpf::{self, LiveFramesUnsupported};
 use crate::contender::{self, CLIENTS, SLICES, client};
 use crate::frame::frame;
 use crate::lab::{self, CLUSTER_MAC, Lab, VIP4, VIP6};
-use crate::measure::{Effort, Figure, cpu_ns, in_turns};
-use crate::report::{Promise, ratio};
+use crate::measure::{Measurement, RunParams, cpu_ns, run_interleaved};
+use crate::report::{Target, ratio};
 
 /// Maximum cost, as a multiple of the drop-only program.
-const MOST_OF_BARE: f64 = 1.6;
+const MAX_RATIO_TO_BARE: f64 = 1.6;
 const TAP: &str = "tap0";
 
 /// How frames are delivered to a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum InjectionMethod {
     Tap,
     /// Through `BPF_PROG_RUN`, using a single client's frame.
     Live,
@@ -38,12 +38,13 @@ enum Way {
 ///
 /// # Errors
 /// Returns an error if the kernel rejects a program, or if onemac's program lets a frame pass.
-pub fn measure(lab: &Lab, effort: Effort) -> Result<(Vec<Figure>, Vec<Promise>)> {
-    let wanted = contender::wanted(vec![Service::everything("default", true).owning((0..SLICES).step_by(4))]);
-    let (mut maps, ours) = Reject::load()?;
-    maps.follow(&wanted)?;
+pub fn measure(lab: &Lab, effort: RunParams) -> Result<(Vec<Measurement>, Vec<Target>)> {
+    let wanted =
+        contender::desired_state(vec![Service::catch_all("default", true).owning((0..SLICES).step_by(4))]);
+    let (mut maps, ours) = XdpFilter::load()?;
+    maps.commit(&wanted)?;
     maps.renew(Duration::from_secs(24 * 3600))?;
-    let bare = bpf::only_drops()?;
+    let bare = bpf::load_drop_program()?;
     let tap = Tap::open()?;
     let [v4, v6] = [VIP4.into(), VIP6.into()].map(|vip| rejected(&wanted, vip, effort));
     let programs = [
@@ -53,21 +54,21 @@ pub fn measure(lab: &Lab, effort: Effort) -> Result<(Vec<Figure>, Vec<Promise>)>
     ];
 
     let ways = match bpf::run(bare.as_fd(), &v4[0], lab.ifindex, 1, effort.batch) {
-        Ok(()) => &[Way::Tap, Way::Live][..],
-        Err(error) if error.is::<Refused>() => {
+        Ok(()) => &[InjectionMethod::Tap, InjectionMethod::Live][..],
+        Err(error) if error.is::<LiveFramesUnsupported>() => {
             eprintln!("reject: this kernel refuses live frames, so only the tap device is measured");
-            &[Way::Tap]
+            &[InjectionMethod::Tap]
         }
         Err(error) => return Err(error),
     };
     let turns: Vec<_> = ways.iter().flat_map(|way| programs.map(|program| (*way, program))).collect();
-    let times = in_turns(turns.len(), effort, |turn| {
+    let times = run_interleaved(turns.len(), effort, |turn| {
         let (way, (name, program, frames)) = turns[turn];
-        let _link = (way == Way::Tap).then(|| bpf::attach(program, tap.index)).transpose()?;
+        let _link = (way == InjectionMethod::Tap).then(|| bpf::attach(program, tap.index)).transpose()?;
         let (dropped, before) = (ours.dropped()?, cpu_ns()?);
         match way {
-            Way::Tap => tap.write(frames, effort.frames)?,
-            Way::Live => bpf::run(program, &frames[0], lab.ifindex, effort.frames, effort.batch)?,
+            InjectionMethod::Tap => tap.write(frames, effort.frames)?,
+            InjectionMethod::Live => bpf::run(program, &frames[0], lab.ifindex, effort.frames, effort.batch)?,
         }
         let spent = cpu_ns()? - before;
         let dropped = ours.dropped()? - dropped;
@@ -75,14 +76,14 @@ pub fn measure(lab: &Lab, effort: Effort) -> Result<(Vec<Figure>, Vec<Promise>)>
         ensure!(dropped == all, "\"{name}\": onemac's program has dropped {dropped} frames, not {all}");
         Ok(spent as f64 / f64::from(effort.frames))
     })?;
-    let figure = |((way, (name, ..)), ns): ((Way, (&str, _, _)), _)| {
-        let what = format!("XDP in the driver; frames by the way {way:?}");
-        Figure { name: format!("{way:?}: {name}").to_lowercase(), what, accepted_clients: 0, ns }
+    let figure = |((way, (name, ..)), ns): ((InjectionMethod, (&str, _, _)), _)| {
+        let description = format!("XDP in the driver; frames by the way {way:?}");
+        Measurement { name: format!("{way:?}: {name}").to_lowercase(), description, accepted_clients: 0, ns }
     };
-    let figures: Vec<Figure> = turns.into_iter().zip(times).map(figure).collect();
-    let promise = |ours: &Figure| Promise {
-        says: format!("{} / {}", ours.name, figures[0].name),
-        at_most: MOST_OF_BARE,
+    let figures: Vec<Measurement> = turns.into_iter().zip(times).map(figure).collect();
+    let promise = |ours: &Measurement| Target {
+        description: format!("{} / {}", ours.name, figures[0].name),
+        at_most: MAX_RATIO_TO_BARE,
         measured: ratio(ours, &figures[0]),
     };
     let promises = figures[1..programs.len()].iter().map(promise).collect();
@@ -90,7 +91,7 @@ pub fn measure(lab: &Lab, effort: Effort) -> Result<(Vec<Figure>, Vec<Promise>)>
 }
 
 /// Builds frames from clients that belong to other hosts.
-fn rejected(wanted: &Wanted, vip: IpAddr, effort: Effort) -> Vec<Vec<u8>> {
+fn rejected(wanted: &DesiredState, vip: IpAddr, effort: RunParams) -> Vec<Vec<u8>> {
     let slice = |client| Affinity::Client.slice_of(client, None, wanted.slices, wanted.seed);
     let clients = (0..).map(|number| client(vip, number)).filter(|it| wanted.services[0].rejects(slice(*it)));
     clients.take(CLIENTS).map(|client| frame(CLUSTER_MAC, client, vip, effort.transport)).collect()

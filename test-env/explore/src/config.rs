@@ -6,9 +6,9 @@ use std::time::Duration;
 use onemac_core::node::{Mutation, Partition};
 use onemac_core::service::Service;
 use onemac_core::time::Timing;
-use onemac_core::view::{Cluster, DefinitionId};
+use onemac_core::view::{Cluster, ConfigId};
 
-use crate::step::Kind;
+use crate::step::FaultKind;
 
 /// Name of the only service in the model.
 pub const SERVICE: &str = "dns";
@@ -25,7 +25,7 @@ pub struct Config {
     /// Maximum number of faults.
     pub faults: u8,
     /// Kinds of fault that may be injected.
-    pub kinds: Vec<Kind>,
+    pub kinds: Vec<FaultKind>,
     /// Whether each kind of fault may occur at most once.
     pub once: bool,
     /// Whether the operator issues admin commands.
@@ -43,7 +43,7 @@ impl Config {
     /// Returns the number of ticks after the last fault within which every slice must have an owner again. This is four
     /// expiry periods and six heartbeats (see docs/protocol.md), plus the ten seconds for which a host is held down
     /// after a fault.
-    pub fn bound(&self) -> u8 {
+    pub fn recovery_bound_ticks(&self) -> u8 {
         let bound = self.timing.expiry() * 4 + self.timing.heartbeat * 6 + Duration::from_secs(10);
         (bound.as_nanos() as u64).div_ceil(self.tick_ns()) as u8
     }
@@ -52,7 +52,7 @@ impl Config {
     pub fn cluster(&self) -> Cluster {
         Cluster {
             name: "explore".into(),
-            definition: DefinitionId([7; 16]),
+            config: ConfigId([7; 16]),
             slices: 1,
             hosts: BTreeMap::from([("a".into(), 1), ("b".into(), 1)]),
             services: vec![Service::shared(SERVICE)],
@@ -64,7 +64,7 @@ impl Config {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// Name of the violated invariant.
-    pub promise: &'static str,
+    pub invariant: &'static str,
     /// Description of the violation.
     pub text: String,
 }

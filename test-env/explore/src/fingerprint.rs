@@ -19,7 +19,7 @@ use crate::host::Host;
 /// fields.
 fn is_constant(of: &str, field: &str) -> bool {
     match field {
-        "cluster" | "timing" | "partition" | "definition" | "me" | "mac" => true,
+        "cluster" | "timing" | "partition" | "definition" | "config" | "me" | "mac" => true,
         // No host tracks connections for the service. See [`Host`].
         "connections" | "orphans" | "orphaned" | "orphaned_until" => true,
         // Sequence numbers are reserved in blocks of ten thousand.
@@ -37,7 +37,7 @@ fn is_constant(of: &str, field: &str) -> bool {
 }
 
 /// Serialises a value and hashes it into a fingerprint.
-pub struct Writer {
+pub struct Fingerprinter {
     out: Vec<u8>,
     now: u64,
     partition: Partition,
@@ -52,11 +52,11 @@ pub struct Writer {
     complete: bool,
 }
 
-impl Writer {
+impl Fingerprinter {
     /// Creates a writer for the hosts of this exploration.
     pub fn new(config: &Config) -> Self {
-        let far_away = far_away(&config.timing);
-        Writer {
+        let far_away = time_horizons(&config.timing);
+        Fingerprinter {
             out: Vec::new(),
             now: 0,
             partition: config.partition,
@@ -72,8 +72,8 @@ impl Writer {
         self.now = host.now(config).0;
         let flags = [host.who > 0, host.knows_kernel, host.paused, host.node.is_some()];
         self.out.extend(flags.map(u8::from));
-        self.out.extend([host.kernel.queue.len() as u8, host.answers.len() as u8]);
-        self.out.extend(host.answers.iter().flat_map(|&(id, ok)| [u8::from(id == 0), u8::from(ok)]));
+        self.out.extend([host.kernel.queue.len() as u8, host.kernel_replies.len() as u8]);
+        self.out.extend(host.kernel_replies.iter().flat_map(|&(id, ok)| [u8::from(id == 0), u8::from(ok)]));
         self.write(&host.kernel.holds);
         // All expired leases are equivalent.
         self.write(&host.kernel.lease_until.max(Time(self.now - 1)));
@@ -83,7 +83,7 @@ impl Writer {
         }
         // When a node wakes up, it shifts its timestamps by the time it slept. All sleeps longer than a lease are
         // equivalent: either the node's lease has expired and it starts over, or it had no lease.
-        let slept = (host.tick - host.stirred) * config.tick_ns();
+        let slept = (host.tick - host.last_step_tick) * config.tick_ns();
         let most = (config.timing.lease + config.timing.heartbeat).as_nanos() as u64;
         self.out.extend(slept.min(most).to_le_bytes());
         self.now -= slept;
@@ -91,21 +91,21 @@ impl Writer {
         self.write(&host.node);
         self.in_node = false;
         self.write(&host.left);
-        self.name()
+        self.fingerprint()
     }
 
     /// Returns the fingerprint of any other value.
     pub fn value(&mut self, value: &impl Serialize) -> u128 {
         self.write(value);
-        self.name()
+        self.fingerprint()
     }
 
     fn write(&mut self, value: &impl Serialize) {
         let _ = value.serialize(&mut *self);
     }
 
-    fn name(&mut self) -> u128 {
-        let name = name(&self.out);
+    fn fingerprint(&mut self) -> u128 {
+        let name = fingerprint(&self.out);
         self.out.clear();
         name
     }
@@ -128,8 +128,8 @@ impl Writer {
 }
 
 /// Returns the distances from a node's last step beyond which no protocol rule distinguishes between two timestamps.
-fn far_away(timing: &Timing) -> ([(&'static str, i64); 5], i64) {
-    let (heartbeat, expiry, silence) = (timing.heartbeat, timing.expiry(), timing.silence());
+fn time_horizons(timing: &Timing) -> ([(&'static str, i64); 5], i64) {
+    let (heartbeat, expiry, silence) = (timing.heartbeat, timing.expiry(), timing.silence_timeout());
     // A host that is heard from again has half a heartbeat to send a report, and is counted until it has been silent
     // for `silence`. After that, it no longer matters when it came back.
     let back = silence + heartbeat / 2;
@@ -150,7 +150,7 @@ fn far_away(timing: &Timing) -> ([(&'static str, i64); 5], i64) {
 }
 
 /// Returns the fingerprint of a byte string, which is the first 128 bits of its BLAKE3 hash.
-pub fn name(text: &[u8]) -> u128 {
+pub fn fingerprint(text: &[u8]) -> u128 {
     let mut name = [0; 16];
     name.copy_from_slice(&blake3::hash(text).as_bytes()[..16]);
     u128::from_le_bytes(name)
@@ -183,7 +183,7 @@ macro_rules! plain {
     };
 }
 
-impl<'w> ser::Serializer for &'w mut Writer {
+impl<'w> ser::Serializer for &'w mut Fingerprinter {
     type Ok = ();
     type Error = Never;
     type SerializeSeq = Self;
@@ -314,7 +314,7 @@ impl<'w> ser::Serializer for &'w mut Writer {
 
 /// Serialises the fields of one struct.
 pub struct Fields<'w> {
-    writer: &'w mut Writer,
+    writer: &'w mut Fingerprinter,
     of: &'static str,
 }
 
@@ -344,7 +344,7 @@ impl ser::SerializeStructVariant for Fields<'_> {
     }
 }
 
-impl ser::SerializeMap for &mut Writer {
+impl ser::SerializeMap for &mut Fingerprinter {
     type Ok = ();
     type Error = Never;
 
@@ -363,7 +363,7 @@ impl ser::SerializeMap for &mut Writer {
 
 macro_rules! elements {
     ($($what:ident: $method:ident),*) => {
-        $(impl ser::$what for &mut Writer {
+        $(impl ser::$what for &mut Fingerprinter {
             type Ok = ();
             type Error = Never;
 

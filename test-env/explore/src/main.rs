@@ -9,8 +9,8 @@ use clap::{Parser, ValueEnum};
 use onemac_core::node::{Mutation, Partition, RULES};
 use onemac_core::time::Timing;
 use onemac_explore::config::Config;
-use onemac_explore::search::{Order, search, tell};
-use onemac_explore::step::Kind;
+use onemac_explore::search::{Order, describe_path, search};
+use onemac_explore::step::FaultKind;
 use onemac_testkit::progress;
 
 /// Explores every execution of a handover between two hosts and its reversal, and reports whether an invariant is
@@ -23,7 +23,7 @@ struct Arguments {
     faults: u8,
     /// Kinds of fault to inject. Defaults to all kinds.
     #[arg(long, value_delimiter = ',')]
-    kinds: Vec<Kind>,
+    kinds: Vec<FaultKind>,
     /// Explore one combination of faults at a time. This covers the same executions but uses less memory.
     #[arg(long)]
     by_kinds: bool,
@@ -72,7 +72,7 @@ fn rules() -> impl TypedValueParser<Value = Mutation> {
 }
 
 /// Returns all combinations of `many` fault kinds, with repetition.
-fn choices(kinds: &[Kind], many: usize) -> Vec<Vec<Kind>> {
+fn choices(kinds: &[FaultKind], many: usize) -> Vec<Vec<FaultKind>> {
     match kinds.split_first() {
         _ if many == 0 => vec![Vec::new()],
         None => Vec::new(),
@@ -87,33 +87,33 @@ fn choices(kinds: &[Kind], many: usize) -> Vec<Vec<Kind>> {
 fn explore(config: &Config, order: Order, most: usize) -> bool {
     let shown = progress::show();
     let outcome = search(config, order, most, |outcome| {
-        progress::tell(format!("{} states, up to {} steps deep", outcome.states, outcome.depth));
+        progress::set_message(format!("{} states, up to {} steps deep", outcome.states, outcome.depth));
     });
     drop(shown);
-    if let Some((violation, way)) = &outcome.broken {
-        tell(config, way).iter().for_each(|line| println!("{line}"));
-        println!("\nbroken after {} steps: {}: {}", way.len(), violation.promise, violation.text);
+    if let Some((violation, way)) = &outcome.violation {
+        describe_path(config, way).iter().for_each(|line| println!("{line}"));
+        println!("\nbroken after {} steps: {}: {}", way.len(), violation.invariant, violation.text);
     }
     println!(
         "{} states, {} transitions, up to {} steps deep, {:.1} s",
         outcome.states,
         outcome.transitions,
         outcome.depth,
-        outcome.took.as_secs_f64()
+        outcome.elapsed.as_secs_f64()
     );
-    match (&outcome.broken, outcome.ended) {
+    match (&outcome.violation, outcome.exhausted) {
         (Some(_), _) => {}
         (None, true) => println!("the search ended: every promise holds in every state"),
         (None, false) => println!("the search did NOT end: there are more states than it was allowed"),
     }
-    outcome.ended
+    outcome.exhausted
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let ms = Duration::from_millis;
     let kinds = match arguments.kinds.is_empty() {
-        true => Kind::ALL.to_vec(),
+        true => FaultKind::ALL.to_vec(),
         false => arguments.kinds,
     };
     let config = Config {
@@ -129,7 +129,7 @@ fn main() -> ExitCode {
         commands: !arguments.no_commands,
         slow: arguments.slow,
     };
-    let order = if arguments.nearest { Order::Nearest } else { Order::Deepest };
+    let order = if arguments.nearest { Order::BreadthFirst } else { Order::DepthFirst };
     let all_well = match arguments.by_kinds {
         false => explore(&config, order, arguments.most * 1000),
         true => choices(&config.kinds, config.faults.into()).into_iter().all(|kinds| {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::config::{Config, Violation};
 use crate::step::Step;
-use crate::store::{Quick, Store};
+use crate::store::{FastHasher, Store};
 use crate::world::{Counts, World};
 
 /// Result of a search.
@@ -20,83 +20,91 @@ pub struct Outcome {
     /// Length of the longest path on which a state was found, in steps.
     pub depth: u32,
     /// Duration of the search.
-    pub took: Duration,
+    pub elapsed: Duration,
     /// Whether the search exhausted the state space rather than stopping early.
-    pub ended: bool,
+    pub exhausted: bool,
     /// The first invariant violation, and the steps that lead to it.
-    pub broken: Option<(Violation, Vec<Step>)>,
+    pub violation: Option<(Violation, Vec<Step>)>,
 }
 
 /// Order in which states are explored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
     /// Breadth-first, which yields the shortest possible traces.
-    Nearest,
+    BreadthFirst,
     /// Depth-first. Only the siblings along one path are queued, so memory is needed almost only for fingerprints.
-    Deepest,
+    DepthFirst,
 }
 
 /// Explores every path from the state in which both hosts agree, until no states are left, an invariant is violated, or
 /// `most` states have been found. Calls `progress` periodically.
 pub fn search(config: &Config, order: Order, most: usize, mut progress: impl FnMut(&Outcome)) -> Outcome {
     let began = Instant::now();
-    let mut outcome =
-        Outcome { states: 0, transitions: 0, depth: 0, took: Duration::ZERO, ended: false, broken: None };
+    let mut outcome = Outcome {
+        states: 0,
+        transitions: 0,
+        depth: 0,
+        elapsed: Duration::ZERO,
+        exhausted: false,
+        violation: None,
+    };
     let mut store = Store::new(config.clone(), false);
     let start = match World::settled(&mut store) {
         Ok(start) => start,
         Err(violation) => {
-            outcome.broken = Some((violation, Vec::new()));
+            outcome.violation = Some((violation, Vec::new()));
             return outcome;
         }
     };
-    let mut met = Met::default();
-    met.is_news(start.name(&store), start.counts);
+    let mut met = Visited::default();
+    met.visit(start.fingerprint(&store), start.counts);
     // The predecessor of each state, and the step that led from it.
     let mut from: Vec<(u32, Step)> = vec![(0, Step::Tick)];
     let mut open = VecDeque::from([(start, 0u32, 0u32)]);
     let mut steps = Vec::new();
     while let Some((mut world, number, depth)) = match order {
-        Order::Nearest => open.pop_front(),
-        Order::Deepest => open.pop_back(),
+        Order::BreadthFirst => open.pop_front(),
+        Order::DepthFirst => open.pop_back(),
     } {
         outcome.depth = outcome.depth.max(depth);
-        store.forget(open.iter_mut().map(|(world, ..)| world).chain([&mut world]).map(World::places));
+        store.collect_garbage(
+            open.iter_mut().map(|(world, ..)| world).chain([&mut world]).map(World::indices_mut),
+        );
         steps.clear();
         world.steps(&store, &mut steps);
         for &step in &steps {
             outcome.transitions += 1;
             let mut next = world;
             if let Err(violation) = next.step(&mut store, step, &mut None) {
-                outcome.broken = Some((violation, way(&from, number, step)));
+                outcome.violation = Some((violation, path_to(&from, number, step)));
                 break;
             }
-            if met.is_news(next.name(&store), next.counts) {
+            if met.visit(next.fingerprint(&store), next.counts) {
                 from.push((number, step));
                 open.push_back((next, from.len() as u32 - 1, depth + 1));
                 if from.len().is_multiple_of(1_000_000) {
-                    (outcome.states, outcome.took) = (met.0.len(), began.elapsed());
+                    (outcome.states, outcome.elapsed) = (met.0.len(), began.elapsed());
                     progress(&outcome);
                 }
             }
         }
-        if outcome.broken.is_some() || met.0.len() >= most {
+        if outcome.violation.is_some() || met.0.len() >= most {
             break;
         }
     }
-    outcome.ended = open.is_empty() && outcome.broken.is_none();
-    (outcome.states, outcome.took) = (met.0.len(), began.elapsed());
+    outcome.exhausted = open.is_empty() && outcome.violation.is_none();
+    (outcome.states, outcome.elapsed) = (met.0.len(), began.elapsed());
     outcome
 }
 
 /// The states visited so far, each with the strictest counters of all paths that lead to it.
 #[derive(Default)]
-struct Met(HashMap<u64, Counts, BuildHasherDefault<Quick>>);
+struct Visited(HashMap<u64, Counts, BuildHasherDefault<FastHasher>>);
 
-impl Met {
+impl Visited {
     /// Records a state and returns whether it has to be explored. This is the case if it is new or was only seen with
     /// less strict counters, because an invariant that held before may now be violated.
-    fn is_news(&mut self, name: u64, counts: Counts) -> bool {
+    fn visit(&mut self, name: u64, counts: Counts) -> bool {
         match self.0.entry(name) {
             Entry::Vacant(place) => {
                 place.insert(counts);
@@ -110,7 +118,7 @@ impl Met {
     }
 }
 
-fn way(from: &[(u32, Step)], mut number: u32, last: Step) -> Vec<Step> {
+fn path_to(from: &[(u32, Step)], mut number: u32, last: Step) -> Vec<Step> {
     let mut way = vec![last];
     while number != 0 {
         let (before, step) = from[number as usize];
@@ -122,7 +130,7 @@ fn way(from: &[(u32, Step)], mut number: u32, last: Step) -> Vec<Step> {
 }
 
 /// Replays a path and returns a description of each step.
-pub fn tell(config: &Config, way: &[Step]) -> Vec<String> {
+pub fn describe_path(config: &Config, way: &[Step]) -> Vec<String> {
     let (mut lines, mut ms) = (Vec::new(), 0.0);
     let mut store = Store::new(config.clone(), true);
     let Ok(mut world) = World::settled(&mut store) else { return lines };
@@ -130,7 +138,7 @@ pub fn tell(config: &Config, way: &[Step]) -> Vec<String> {
         lines.push(format!("{ms:>8.0} ms  {step}"));
         ms += if step == Step::Tick { config.tick_ns() as f64 / 1e6 } else { 0.0 };
         if let Err(violation) = world.step(&mut store, step, &mut Some(&mut lines)) {
-            lines.push(format!("BROKEN: {}: {}", violation.promise, violation.text));
+            lines.push(format!("BROKEN: {}: {}", violation.invariant, violation.text));
         }
     }
     lines

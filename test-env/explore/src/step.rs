@@ -5,7 +5,7 @@ use std::fmt;
 use clap::ValueEnum;
 
 /// Index of one of the two hosts: 0 for host a and 1 for host b.
-pub type Who = u8;
+pub type HostIndex = u8;
 
 /// A state transition. In-flight reports are identified by their position, where 0 is the older one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,45 +13,45 @@ pub enum Step {
     /// Half a heartbeat passes.
     Tick,
     /// A host receives a report, which overtakes any reports sent before it.
-    Hear(Who, u8),
+    Receive(HostIndex, u8),
     /// An agent's timer fires.
-    Wake(Who),
+    Wake(HostIndex),
     /// A kernel carries out its oldest request.
-    Commit(Who),
+    Commit(HostIndex),
     /// An agent that was paused reads a reply from its kernel.
-    Answer(Who),
+    ReadKernelReply(HostIndex),
     /// The operator drains host a.
     Drain,
     /// The operator resumes host a.
     Resume,
     /// Fault: a report to this host is lost.
-    Lose(Who, u8),
+    Lose(HostIndex, u8),
     /// Fault: a report to this host is duplicated. The original arrives on time, and the copy is delayed arbitrarily.
-    Double(Who, u8),
+    Double(HostIndex, u8),
     /// The delayed duplicate arrives.
-    Late(Who),
+    DeliverDuplicate(HostIndex),
     /// Fault: reports from the other host no longer reach this host.
-    Cut(Who),
+    Cut(HostIndex),
     /// Fault: this host no longer receives any frames.
-    Deafen(Who),
+    Isolate(HostIndex),
     /// Frames reach this host again.
-    Mend(Who),
+    RestoreLink(HostIndex),
     /// Fault: an agent is paused.
-    Pause(Who),
+    Pause(HostIndex),
     /// The agent resumes after a pause.
-    Continue(Who),
+    Continue(HostIndex),
     /// Fault: an agent crashes. The flag specifies whether the kernel still completes the pending requests.
-    Crash(Who, bool),
+    Crash(HostIndex, bool),
     /// An agent is restarted.
-    Restart(Who),
+    Restart(HostIndex),
     /// Fault: a kernel reports a failure for its oldest request. The flag specifies whether it applied the request
     /// anyway.
-    Refuse(Who, bool),
+    Refuse(HostIndex, bool),
 }
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, ValueEnum)]
-pub enum Kind {
+pub enum FaultKind {
     /// A report is lost.
     Loss,
     /// A report is duplicated, and the copy is delayed arbitrarily.
@@ -68,35 +68,42 @@ pub enum Kind {
     Refusal,
 }
 
-impl Kind {
+impl FaultKind {
     /// All kinds, in ascending order of the number of states they produce.
-    pub const ALL: [Kind; 7] =
-        [Kind::Loss, Kind::Double, Kind::Refusal, Kind::Cut, Kind::Deaf, Kind::Crash, Kind::Pause];
+    pub const ALL: [FaultKind; 7] = [
+        FaultKind::Loss,
+        FaultKind::Double,
+        FaultKind::Refusal,
+        FaultKind::Cut,
+        FaultKind::Deaf,
+        FaultKind::Crash,
+        FaultKind::Pause,
+    ];
 }
 
 impl Step {
     /// Returns the kind of fault that this step injects, if any.
-    pub fn fault(self) -> Option<Kind> {
+    pub fn fault(self) -> Option<FaultKind> {
         match self {
-            Step::Lose(..) => Some(Kind::Loss),
-            Step::Double(..) => Some(Kind::Double),
-            Step::Cut(_) => Some(Kind::Cut),
-            Step::Deafen(_) => Some(Kind::Deaf),
-            Step::Pause(_) => Some(Kind::Pause),
-            Step::Crash(..) => Some(Kind::Crash),
-            Step::Refuse(..) => Some(Kind::Refusal),
+            Step::Lose(..) => Some(FaultKind::Loss),
+            Step::Double(..) => Some(FaultKind::Double),
+            Step::Cut(_) => Some(FaultKind::Cut),
+            Step::Isolate(_) => Some(FaultKind::Deaf),
+            Step::Pause(_) => Some(FaultKind::Pause),
+            Step::Crash(..) => Some(FaultKind::Crash),
+            Step::Refuse(..) => Some(FaultKind::Refusal),
             _ => None,
         }
     }
 }
 
 /// Returns the other host.
-pub fn other(who: Who) -> Who {
+pub fn other(who: HostIndex) -> HostIndex {
     1 - who
 }
 
 /// Returns the name of a host.
-pub fn name(who: Who) -> &'static str {
+pub fn name(who: HostIndex) -> &'static str {
     ["a", "b"][usize::from(who)]
 }
 
@@ -105,18 +112,18 @@ impl fmt::Display for Step {
         let which = |n: u8| ["older", "newer"][usize::from(n.min(1))];
         match *self {
             Step::Tick => write!(f, "half a heartbeat passes"),
-            Step::Hear(to, n) => write!(f, "{} hears the {} report", name(to), which(n)),
+            Step::Receive(to, n) => write!(f, "{} hears the {} report", name(to), which(n)),
             Step::Wake(who) => write!(f, "{} wakes", name(who)),
             Step::Commit(who) => write!(f, "the kernel of {} does what it was asked for", name(who)),
-            Step::Answer(who) => write!(f, "{} reads its kernel's answer", name(who)),
+            Step::ReadKernelReply(who) => write!(f, "{} reads its kernel's answer", name(who)),
             Step::Drain => write!(f, "the operator drains a"),
             Step::Resume => write!(f, "the operator resumes a"),
             Step::Lose(to, n) => write!(f, "FAULT: the {} report to {} is lost", which(n), name(to)),
             Step::Double(to, n) => write!(f, "FAULT: the {} report to {} is doubled", which(n), name(to)),
-            Step::Late(to) => write!(f, "{} hears the double", name(to)),
+            Step::DeliverDuplicate(to) => write!(f, "{} hears the double", name(to)),
             Step::Cut(to) => write!(f, "FAULT: reports do not reach {} any more", name(to)),
-            Step::Deafen(to) => write!(f, "FAULT: nothing reaches {} any more", name(to)),
-            Step::Mend(to) => write!(f, "{} is reached again", name(to)),
+            Step::Isolate(to) => write!(f, "FAULT: nothing reaches {} any more", name(to)),
+            Step::RestoreLink(to) => write!(f, "{} is reached again", name(to)),
             Step::Pause(who) => write!(f, "FAULT: the agent of {} is stopped", name(who)),
             Step::Continue(who) => write!(f, "the agent of {} goes on", name(who)),
             Step::Crash(who, goes_on) => {

@@ -13,13 +13,13 @@ use onemac_core::report::{HostState, Report, Stamp};
 use onemac_core::view::{Cluster, View, ViewId};
 
 use crate::config::{Config, SERVICE, Violation};
-use crate::fingerprint::Writer;
-use crate::host::{Happens, Host, Work};
-use crate::step::{Who, name};
+use crate::fingerprint::Fingerprinter;
+use crate::host::{Host, HostEvent, KernelRequest};
+use crate::step::{HostIndex, name};
 
 /// Properties of a host that the invariants and the possible next steps depend on.
 #[derive(Clone, Copy, Debug)]
-pub struct Facts {
+pub struct HostProperties {
     /// Whether an agent is running.
     pub runs: bool,
     /// Whether the agent is running and not paused.
@@ -27,37 +27,37 @@ pub struct Facts {
     /// Whether the agent's timer is due.
     pub due: bool,
     /// Whether the kernel replied while the agent was paused.
-    pub answered: bool,
+    pub has_kernel_reply: bool,
     /// The kernel's oldest pending request, if any. The flags specify whether it is a change and whether it has reached
     /// the maximum delay.
-    pub asked: Option<(bool, bool)>,
+    pub pending_request: Option<(bool, bool)>,
     /// Whether the kernel accepts the slice.
     pub accepts: bool,
     /// Whether the kernel relays the slice to the other host.
-    pub sends_on: bool,
+    pub relays: bool,
     /// Whether the kernel accepts packets that the other host relays.
-    pub takes: bool,
+    pub accepts_relayed: bool,
     /// Whether the agent agrees with all hosts that it knows of and no slice is moving.
     pub settled: bool,
     /// Whether the kernel accepts the slice although its agent does not claim it.
-    pub hides: bool,
+    pub accepts_unclaimed: bool,
 }
 
 /// An interned host state, with its derived properties and the reports that it refers to.
-struct Seen {
+struct StoredHost {
     name: u64,
     host: Host,
-    facts: Facts,
-    stamps: Vec<(Who, Number)>,
+    facts: HostProperties,
+    stamps: Vec<(HostIndex, ReportNumber)>,
     /// The last report that the agent received from the other host.
-    heard: Number,
+    heard: ReportNumber,
 }
 
 /// An interned report, with the reports that it refers to.
-struct Said {
+struct StoredReport {
     name: u64,
     report: Arc<Report>,
-    stamps: Vec<(Who, Number)>,
+    stamps: Vec<(HostIndex, ReportNumber)>,
 }
 
 /// Initial limit on the number of stored host states, which corresponds to a few gigabytes.
@@ -67,30 +67,30 @@ const HOSTS_MAX: usize = 300_000;
 pub const STALE: u32 = u32::MAX - 1;
 
 /// Incarnation and sequence number of a report.
-pub type Number = (u64, u64);
+pub type ReportNumber = (u64, u64);
 
 /// For each host, the sorted list of its reports that may still be compared or acknowledged, and the last one that the
 /// other host has received.
-pub type Live = [(Vec<Number>, Number); 2];
+pub type LiveReports = [(Vec<ReportNumber>, ReportNumber); 2];
 
 /// Result of an event on a host.
 #[derive(Debug)]
-pub struct Turn {
+pub struct Transition {
     /// Index of the host state after the event.
     pub host: u32,
     /// Reports that the host sent, in order.
-    pub said: Vec<u32>,
+    pub sent: Vec<u32>,
     /// An event that should only occur as the result of a fault, if there was one.
-    pub lapse: Option<String>,
+    pub fault_event: Option<String>,
     /// Log of the agent's decisions, if requested.
-    pub story: Vec<String>,
+    pub trace: Vec<String>,
 }
 
 /// A cheap hasher for keys that need little mixing: fingerprints are already random, and indices are small integers.
 #[derive(Default)]
-pub struct Quick(u64);
+pub struct FastHasher(u64);
 
-impl Hasher for Quick {
+impl Hasher for FastHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -114,73 +114,73 @@ impl Hasher for Quick {
 }
 
 /// A map with the fast hasher.
-type Map<K, V> = HashMap<K, V, BuildHasherDefault<Quick>>;
+type Map<K, V> = HashMap<K, V, BuildHasherDefault<FastHasher>>;
 
-type Turns = Vec<Result<Turn, Violation>>;
+type Transitions = Vec<Result<Transition, Violation>>;
 
 /// Maps fingerprints to indices.
-type Places = Map<u128, u32>;
+type IndexByFingerprint = Map<u128, u32>;
 
 /// Interned host states and reports, and a cache of the transitions between them.
 pub struct Store {
     /// Parameters of the exploration.
     pub config: Config,
-    writer: Writer,
-    hosts: (Places, Vec<Seen>),
+    writer: Fingerprinter,
+    hosts: (IndexByFingerprint, Vec<StoredHost>),
     /// Current limit on the number of stored host states.
     most: usize,
-    reports: (Places, Vec<Said>),
-    live: (Map<Live, u32>, Vec<Live>),
-    telling: Live,
+    reports: (IndexByFingerprint, Vec<StoredReport>),
+    live: (Map<LiveReports, u32>, Vec<LiveReports>),
+    live_scratch: LiveReports,
     cluster: Cluster,
     views: RefCell<HashMap<ViewId, View>>,
-    turns: (Map<(u32, Happens), u32>, Turns),
+    turns: (Map<(u32, HostEvent), u32>, Transitions),
     /// Whether transitions log the agents' decisions.
-    tells: bool,
+    tracing: bool,
     renamed: Map<(u32, u32), u32>,
 }
 
 impl Store {
     /// Creates an empty store. `tells` enables logging of the agents' decisions.
-    pub fn new(config: Config, tells: bool) -> Self {
+    pub fn new(config: Config, tracing: bool) -> Self {
         Store {
-            writer: Writer::new(&config),
+            writer: Fingerprinter::new(&config),
             cluster: config.cluster(),
             config,
             hosts: Default::default(),
             most: HOSTS_MAX,
             reports: Default::default(),
             live: Default::default(),
-            telling: Live::default(),
+            live_scratch: LiveReports::default(),
             views: RefCell::default(),
             turns: Default::default(),
-            tells,
+            tracing,
             renamed: Map::default(),
         }
     }
 
     /// Once the limit on host states is reached, discards everything except the hosts and reports that `worlds` refer
     /// to.
-    pub fn forget<'w>(
+    pub fn collect_garbage<'w>(
         &mut self,
         worlds: impl Iterator<Item = (&'w mut [u32; 2], impl Iterator<Item = &'w mut u32>)>,
     ) {
         if self.hosts.1.len() < self.most {
             return;
         }
-        let before = std::mem::replace(self, Store::new(self.config.clone(), self.tells));
+        let before = std::mem::replace(self, Store::new(self.config.clone(), self.tracing));
         self.views = before.views;
         for (hosts, reports) in worlds {
-            *hosts = hosts.map(|host| self.host(before.hosts.1[host as usize].host.clone()));
+            *hosts = hosts.map(|host| self.intern_host(before.hosts.1[host as usize].host.clone()));
             for report in reports.filter(|report| **report != STALE) {
-                *report = self.report(Arc::clone(&before.reports.1[*report as usize].report));
+                *report = self.intern_report(Arc::clone(&before.reports.1[*report as usize].report));
             }
         }
         self.most = self.most.max(self.hosts.1.len() * 2);
     }
 
     /// Returns the fingerprints of the given hosts and reports, from which a state's fingerprint is computed.
-    pub fn names(&self, hosts: [u32; 2], reports: [Option<u32>; 6]) -> [u64; 8] {
+    pub fn fingerprints(&self, hosts: [u32; 2], reports: [Option<u32>; 6]) -> [u64; 8] {
         let [a, b] = hosts.map(|host| self.hosts.1[host as usize].name);
         let [c, d, e, f, g, h] = reports.map(|report| match report {
             None => 0,
@@ -191,35 +191,41 @@ impl Store {
     }
 
     /// Returns the derived properties of a host.
-    pub fn facts(&self, host: u32) -> Facts {
+    pub fn properties(&self, host: u32) -> HostProperties {
         self.hosts.1[host as usize].facts
     }
 
     /// Interns a host state and returns its index.
-    pub fn host(&mut self, host: Host) -> u32 {
+    pub fn intern_host(&mut self, host: Host) -> u32 {
         let named = self.writer.host(&host, &self.config);
         let (places, hosts) = &mut self.hosts;
         *places.entry(named).or_insert_with(|| {
             let mut stamps = Vec::new();
             let mut tell = |who: &str, stamp| stamps.push(number(who, stamp));
             if let Some(node) = &host.node {
-                node.remembered(&mut tell);
+                node.visit_stamps(&mut tell);
                 if let Some(view) = node.view() {
                     self.views.borrow_mut().entry(view.id).or_insert_with(|| view.clone());
                 }
             }
             let (checkpoint, incarnation) = &host.left;
-            checkpoint.iter().for_each(|checkpoint| checkpoint.remembered(&mut tell));
+            checkpoint.iter().for_each(|checkpoint| checkpoint.visit_stamps(&mut tell));
             tell(name(host.who), Stamp { incarnation: *incarnation, seq: 0 });
             let heard = stamps.iter().filter(|_| host.node.is_some()).filter(|(who, _)| *who != host.who);
             let heard = heard.map(|&(_, number)| number).max().unwrap_or_default();
-            hosts.push(Seen { name: named as u64, facts: facts(&host, &self.config), host, stamps, heard });
+            hosts.push(StoredHost {
+                name: named as u64,
+                facts: properties(&host, &self.config),
+                host,
+                stamps,
+                heard,
+            });
             hosts.len() as u32 - 1
         })
     }
 
     /// Interns a report and returns its index.
-    fn report(&mut self, report: Arc<Report>) -> u32 {
+    fn intern_report(&mut self, report: Arc<Report>) -> u32 {
         let named = self.writer.value(&report);
         let (places, reports) = &mut self.reports;
         *places.entry(named).or_insert_with(|| {
@@ -230,17 +236,17 @@ impl Store {
             stamps.extend(
                 members.map(|(who, member)| number(who, Stamp { incarnation: member.incarnation, seq: 0 })),
             );
-            reports.push(Said { name: named as u64, report, stamps });
+            reports.push(StoredReport { name: named as u64, report, stamps });
             reports.len() as u32 - 1
         })
     }
 
     /// Applies an event to a host, using the cached result if there is one.
-    pub fn turn(&mut self, host: u32, what: Happens) -> Result<&Turn, Violation> {
+    pub fn transition(&mut self, host: u32, what: HostEvent) -> Result<&Transition, Violation> {
         let place = match self.turns.0.get(&(host, what)) {
             Some(&place) => place,
             None => {
-                let turn = self.first_turn(host, what);
+                let turn = self.compute_transition(host, what);
                 self.turns.1.push(turn);
                 let place = self.turns.1.len() as u32 - 1;
                 self.turns.0.insert((host, what), place);
@@ -250,29 +256,29 @@ impl Store {
         self.turns.1[place as usize].as_ref().map_err(Clone::clone)
     }
 
-    fn first_turn(&mut self, from: u32, what: Happens) -> Result<Turn, Violation> {
+    fn compute_transition(&mut self, from: u32, what: HostEvent) -> Result<Transition, Violation> {
         let mut host = self.hosts.1[from as usize].host.clone();
         let heard = match what {
-            Happens::Hear(report, _) if report != STALE => {
+            HostEvent::Receive(report, _) if report != STALE => {
                 Some(Arc::clone(&self.reports.1[report as usize].report))
             }
             _ => None,
         };
-        let made = host.happens(&self.config, what, heard, self.tells)?;
-        if let Happens::Pass(live, _) = what {
+        let made = host.handle_event(&self.config, what, heard, self.tracing)?;
+        if let HostEvent::Advance(live, _) = what {
             let live = &self.live.1[live as usize];
             host.renumber(&|who, stamp| rename(live, who, stamp), &|view| self.rename_view(live, view));
         }
         for view in made.views {
             self.views.borrow_mut().entry(view.id).or_insert(view);
         }
-        let host = self.host(host);
-        let said = made.said.into_iter().map(|report| self.report(Arc::new(report))).collect();
-        Ok(Turn { host, said, lapse: made.lapse, story: made.story.unwrap_or_default() })
+        let host = self.intern_host(host);
+        let sent = made.sent.into_iter().map(|report| self.intern_report(Arc::new(report))).collect();
+        Ok(Transition { host, sent, fault_event: made.fault_event, trace: made.trace.unwrap_or_default() })
     }
 
     /// Returns whether two host states refer to the same reports.
-    pub fn remember_alike(&self, one: u32, other: u32) -> bool {
+    pub fn refer_to_same_reports(&self, one: u32, other: u32) -> bool {
         self.hosts.1[one as usize].stamps == self.hosts.1[other as usize].stamps
     }
 
@@ -286,8 +292,8 @@ impl Store {
     /// Renumbering preserves only their order. States that differ only in how many reports were sent earlier are
     /// equivalent, because a host's next report is always ordered after all previous ones: it has a higher sequence
     /// number or a later incarnation.
-    pub fn live(&mut self, hosts: [u32; 2], reports: impl Iterator<Item = u32>) -> u32 {
-        let live = &mut self.telling;
+    pub fn live_reports(&mut self, hosts: [u32; 2], reports: impl Iterator<Item = u32>) -> u32 {
+        let live = &mut self.live_scratch;
         live.iter_mut().for_each(|(numbers, _)| numbers.clear());
         let hosts = hosts.map(|host| &self.hosts.1[host as usize]);
         let reports = reports.filter(|&report| report != STALE);
@@ -309,7 +315,7 @@ impl Store {
     }
 
     /// Returns the index of a report after renumbering.
-    pub fn renamed(&mut self, report: u32, live: u32) -> u32 {
+    pub fn renumber_report(&mut self, report: u32, live: u32) -> u32 {
         if report == STALE {
             return report;
         }
@@ -321,13 +327,13 @@ impl Store {
         new.stamp = rename(names, &new.host, new.stamp);
         new.heard.iter_mut().for_each(|(who, stamp)| *stamp = rename(names, who, *stamp));
         new.view = new.view.map(|view| self.rename_view(names, view));
-        let renamed = self.report(Arc::new(new));
+        let renamed = self.intern_report(Arc::new(new));
         self.renamed.insert((report, live), renamed);
         renamed
     }
 
     /// Renumbers the incarnations in a view and returns the view's new ID.
-    fn rename_view(&self, live: &Live, view: ViewId) -> ViewId {
+    fn rename_view(&self, live: &LiveReports, view: ViewId) -> ViewId {
         let mut members = self.views.borrow()[&view].members.clone();
         for (who, member) in &mut members {
             member.incarnation =
@@ -340,13 +346,13 @@ impl Store {
     }
 }
 
-fn number(who: &str, stamp: Stamp) -> (Who, Number) {
-    (Who::from(who == name(1)), (stamp.incarnation, stamp.seq))
+fn number(who: &str, stamp: Stamp) -> (HostIndex, ReportNumber) {
+    (HostIndex::from(who == name(1)), (stamp.incarnation, stamp.seq))
 }
 
 /// Returns a report's new number, based on how many live reports lie between it and the last one received. Zero is left
 /// unchanged.
-fn rename(live: &Live, who: &str, stamp: Stamp) -> Stamp {
+fn rename(live: &LiveReports, who: &str, stamp: Stamp) -> Stamp {
     /// An offset that exceeds the number of live reports in one incarnation.
     const MIDDLE: usize = 16;
     let (who, (incarnation, seq)) = number(who, stamp);
@@ -360,27 +366,27 @@ fn rename(live: &Live, who: &str, stamp: Stamp) -> Stamp {
     }
 }
 
-fn facts(host: &Host, config: &Config) -> Facts {
+fn properties(host: &Host, config: &Config) -> HostProperties {
     let now = host.now(config);
     let node = host.node.as_deref();
     let accepts = host.accepts(now);
     let claims = |node: &Node| node.own_claims().get(SERVICE).is_some_and(|claims| !claims.is_empty());
-    Facts {
+    HostProperties {
         runs: node.is_some(),
-        awake: host.awake().is_some(),
-        due: host.awake().is_some_and(|node| node.next_deadline() <= now),
-        answered: !host.answers.is_empty(),
-        asked: host
+        awake: host.active_node().is_some(),
+        due: host.active_node().is_some_and(|node| node.next_deadline() <= now),
+        has_kernel_reply: !host.kernel_replies.is_empty(),
+        pending_request: host
             .kernel
             .queue
             .front()
-            .map(|(at, work)| (matches!(work, Work::Apply { .. }), host.tick - at >= config.slow)),
+            .map(|(at, work)| (matches!(work, KernelRequest::Apply { .. }), host.tick - at >= config.slow)),
         accepts,
-        sends_on: host.sends_on(now),
-        takes: host.kernel.open(now, |held| held.incoming.clone()),
+        relays: host.relays(now),
+        accepts_relayed: host.kernel.is_active_in(now, |held| held.incoming.clone()),
         settled: node.is_some_and(|node| {
             node.is_settled() && matches!(node.state(), HostState::Serving | HostState::Draining)
         }),
-        hides: accepts && host.knows_kernel && node.is_some_and(|node| !claims(node)),
+        accepts_unclaimed: accepts && host.knows_kernel && node.is_some_and(|node| !claims(node)),
     }
 }

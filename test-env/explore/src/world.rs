@@ -4,17 +4,17 @@ use onemac_core::node::Partition;
 
 use crate::config::Violation;
 use crate::fingerprint;
-use crate::host::{Happens, Host};
-use crate::step::{Kind, Step, Who, name, other};
+use crate::host::{Host, HostEvent};
+use crate::step::{FaultKind, HostIndex, Step, name, other};
 use crate::store::{STALE, Store};
 
 /// Maximum number of in-flight reports per direction. A third report displaces the oldest one. Each report supersedes
 /// all earlier ones, so an overtaken report is ignored on arrival and can be treated as lost.
-const ON_THE_WAY: usize = 2;
+const MAX_IN_FLIGHT: usize = 2;
 
 /// Number of ticks after a two-way partition during which split brain is tolerated. This is the time needed for a
 /// heartbeat to arrive and for a kernel to release the slice.
-const APART_TICKS: u8 = 8;
+const PARTITION_GRACE_TICKS: u8 = 8;
 
 /// Which frames reach a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,13 +45,13 @@ impl Counts {
 pub struct World {
     hosts: [u32; 2],
     /// In-flight reports to each host, oldest first, each with its age in ticks.
-    to: [[Option<(u32, u8)>; ON_THE_WAY]; 2],
+    to: [[Option<(u32, u8)>; MAX_IN_FLIGHT]; 2],
     late: [Option<u32>; 2],
     reach: [Reach; 2],
     /// Number of faults that may still be injected.
     faults_left: u8,
     /// Bitmask of the fault kinds that may not be injected again.
-    gone: u8,
+    used_fault_kinds: u8,
     /// Number of admin commands that the operator has issued.
     commands: u8,
     pub(crate) counts: Counts,
@@ -60,14 +60,14 @@ pub struct World {
 impl World {
     /// Returns a world in which both hosts have started together and reached agreement.
     pub fn settled(store: &mut Store) -> Result<World, Violation> {
-        let hosts = [0, 1].map(|who| store.host(Host::new(who)));
+        let hosts = [0, 1].map(|who| store.intern_host(Host::new(who)));
         let mut world = World {
             hosts,
-            to: [[None; ON_THE_WAY]; 2],
+            to: [[None; MAX_IN_FLIGHT]; 2],
             late: [None; 2],
             reach: [Reach::All; 2],
             faults_left: store.config.faults,
-            gone: 0,
+            used_fault_kinds: 0,
             commands: 0,
             counts: Counts { apart: 0, unsettled: 0 },
         };
@@ -76,8 +76,8 @@ impl World {
             world.carry_out(store, Step::Restart(who), &mut None)?;
         }
         // Run long enough for all startup effects to subside.
-        for _ in 0..u16::from(store.config.bound()) * 3 {
-            while let Some(step) = world.usual_step(store) {
+        for _ in 0..u16::from(store.config.recovery_bound_ticks()) * 3 {
+            while let Some(step) = world.next_normal_step(store) {
                 world.carry_out(store, step, &mut None)?;
             }
             world.carry_out(store, Step::Tick, &mut None)?;
@@ -89,24 +89,24 @@ impl World {
     }
 
     /// Returns the store indices of the hosts and of all in-flight reports.
-    pub(crate) fn places(&mut self) -> (&mut [u32; 2], impl Iterator<Item = &mut u32>) {
+    pub(crate) fn indices_mut(&mut self) -> (&mut [u32; 2], impl Iterator<Item = &mut u32>) {
         let ways = self.to.as_flattened_mut().iter_mut().flatten().map(|way| &mut way.0);
         (&mut self.hosts, ways.chain(self.late.iter_mut().flatten()))
     }
 
     /// Returns the state's fingerprint. States with the same fingerprint are equivalent, except for their [`Counts`].
     /// With a billion states, the probability of a collision is one in forty.
-    pub fn name(&self, store: &Store) -> u64 {
+    pub fn fingerprint(&self, store: &Store) -> u64 {
         let [[a, b], [c, d]] = self.to.map(|ways| ways.map(|way| way.map(|(report, _)| report)));
-        let names = store.names(self.hosts, [a, b, c, d, self.late[0], self.late[1]]);
+        let names = store.fingerprints(self.hosts, [a, b, c, d, self.late[0], self.late[1]]);
         let ages = self.to.as_flattened().iter().map(|way| way.map_or(0, |(_, age)| age));
         let small = [self.reach[0] as u8, self.reach[1] as u8, self.faults_left, self.commands];
-        let small = small.into_iter().chain([self.gone]).chain(ages);
+        let small = small.into_iter().chain([self.used_fault_kinds]).chain(ages);
         let mut text = [0; 73];
         text.iter_mut()
             .zip(names.into_iter().flat_map(u64::to_le_bytes).chain(small))
             .for_each(|(to, b)| *to = b);
-        fingerprint::name(&text) as u64
+        fingerprint::fingerprint(&text) as u64
     }
 
     /// Collects the steps that are currently possible.
@@ -114,18 +114,18 @@ impl World {
         let mut tick = true;
         for who in [0, 1] {
             let i = usize::from(who);
-            let host = store.facts(self.hosts[i]);
-            if let Some((_, overdue)) = host.asked {
+            let host = store.properties(self.hosts[i]);
+            if let Some((_, overdue)) = host.pending_request {
                 steps.push(Step::Commit(who));
                 tick &= !overdue;
             }
             if host.awake {
-                if host.answered {
-                    steps.push(Step::Answer(who));
+                if host.has_kernel_reply {
+                    steps.push(Step::ReadKernelReply(who));
                     tick = false;
                 }
                 for (n, &(_, age)) in self.to[i].iter().flatten().enumerate() {
-                    steps.push(Step::Hear(who, n as u8));
+                    steps.push(Step::Receive(who, n as u8));
                     tick &= u64::from(age) < store.config.slow;
                 }
                 if host.due {
@@ -133,11 +133,11 @@ impl World {
                     tick = false;
                 }
                 if self.late[i].is_some() {
-                    steps.push(Step::Late(who));
+                    steps.push(Step::DeliverDuplicate(who));
                 }
             }
             if self.reach[i] != Reach::All {
-                steps.push(Step::Mend(who));
+                steps.push(Step::RestoreLink(who));
             }
             match (host.runs, host.awake) {
                 (false, _) => steps.push(Step::Restart(who)),
@@ -145,7 +145,7 @@ impl World {
                 _ => {}
             }
         }
-        if store.config.commands && self.commands < 2 && store.facts(self.hosts[0]).awake {
+        if store.config.commands && self.commands < 2 && store.properties(self.hosts[0]).awake {
             steps.push(if self.commands == 0 { Step::Drain } else { Step::Resume });
         }
         if self.faults_left > 0 {
@@ -162,14 +162,16 @@ impl World {
         }
     }
 
-    fn may_happen(&self, store: &Store, kind: Kind) -> bool {
-        self.faults_left > 0 && store.config.kinds.contains(&kind) && self.gone & 1 << kind as u8 == 0
+    fn may_happen(&self, store: &Store, kind: FaultKind) -> bool {
+        self.faults_left > 0
+            && store.config.kinds.contains(&kind)
+            && self.used_fault_kinds & 1 << kind as u8 == 0
     }
 
     fn faults(&self, store: &Store, steps: &mut Vec<Step>) {
         for who in [0, 1] {
             let i = usize::from(who);
-            let host = store.facts(self.hosts[i]);
+            let host = store.properties(self.hosts[i]);
             for n in 0..self.to[i].iter().flatten().count() as u8 {
                 steps.push(Step::Lose(who, n));
                 if self.late[i].is_none() {
@@ -177,26 +179,27 @@ impl World {
                 }
             }
             if self.reach[i] == Reach::All {
-                steps.extend([Step::Cut(who), Step::Deafen(who)]);
+                steps.extend([Step::Cut(who), Step::Isolate(who)]);
             }
             if host.awake {
                 steps.extend([Step::Pause(who), Step::Crash(who, false)]);
-                if host.asked.is_some() {
+                if host.pending_request.is_some() {
                     steps.push(Step::Crash(who, true));
                 }
             }
-            if host.runs && host.asked.is_some_and(|(change, _)| change) {
+            if host.runs && host.pending_request.is_some_and(|(change, _)| change) {
                 steps.extend([Step::Refuse(who, false), Step::Refuse(who, true)]);
             }
         }
     }
 
     /// Returns the next step that is not a fault, a command or a tick.
-    fn usual_step(&self, store: &Store) -> Option<Step> {
+    fn next_normal_step(&self, store: &Store) -> Option<Step> {
         let mut steps = Vec::new();
         self.steps(store, &mut steps);
-        let usual =
-            |s: &Step| matches!(s, Step::Hear(..) | Step::Wake(_) | Step::Commit(_) | Step::Answer(_));
+        let usual = |s: &Step| {
+            matches!(s, Step::Receive(..) | Step::Wake(_) | Step::Commit(_) | Step::ReadKernelReply(_))
+        };
         steps.into_iter().find(usual)
     }
 
@@ -209,16 +212,16 @@ impl World {
     ) -> Result<(), Violation> {
         if let Some(kind) = step.fault() {
             self.faults_left -= 1;
-            self.gone |= u8::from(store.config.once) << kind as u8;
+            self.used_fault_kinds |= u8::from(store.config.once) << kind as u8;
         }
         let before = *self;
         self.carry_out(store, step, story)?;
-        let alike = |i: usize| store.remember_alike(before.hosts[i], self.hosts[i]);
+        let alike = |i: usize| store.refer_to_same_reports(before.hosts[i], self.hosts[i]);
         let same = (self.to, self.late) == (before.to, before.late) && alike(0) && alike(1);
         if step != Step::Tick && !same {
             self.renumber(store, false)?;
         }
-        self.judge(store)
+        self.check_invariants(store)
     }
 
     fn carry_out(
@@ -228,7 +231,7 @@ impl World {
         story: &mut Option<&mut Vec<String>>,
     ) -> Result<(), Violation> {
         let (who, what) = match step {
-            Step::Tick => return self.pass(store),
+            Step::Tick => return self.advance_time(store),
             Step::Lose(to, n) => {
                 self.take(to, n);
                 return Ok(());
@@ -238,57 +241,57 @@ impl World {
                     self.to[usize::from(to)][usize::from(n)].map(|(report, _)| report);
                 return Ok(());
             }
-            Step::Cut(to) | Step::Deafen(to) | Step::Mend(to) => {
+            Step::Cut(to) | Step::Isolate(to) | Step::RestoreLink(to) => {
                 self.reach[usize::from(to)] = match step {
                     Step::Cut(_) => Reach::NoReports,
-                    Step::Deafen(_) => Reach::Nothing,
+                    Step::Isolate(_) => Reach::Nothing,
                     _ => Reach::All,
                 };
                 return Ok(());
             }
-            Step::Hear(to, n) => {
+            Step::Receive(to, n) => {
                 // This report overtakes any that were sent before it.
                 let heard = self.take(to, n);
                 for _ in 0..n {
                     self.take(to, 0);
                 }
                 let Some((report, _)) = heard else { return Ok(()) };
-                (to, Happens::Hear(report, self.hears_frames(to)))
+                (to, HostEvent::Receive(report, self.hears_frames(to)))
             }
-            Step::Late(to) => {
+            Step::DeliverDuplicate(to) => {
                 self.counts.unsettled = 0;
                 let Some(report) = self.late[usize::from(to)].take() else { return Ok(()) };
-                (to, Happens::Hear(report, false))
+                (to, HostEvent::Receive(report, false))
             }
-            Step::Wake(who) => (who, Happens::Wake(self.hears_frames(who))),
-            Step::Commit(who) => (who, Happens::Commit(true, true)),
-            Step::Refuse(who, done) => (who, Happens::Commit(done, false)),
-            Step::Answer(who) => (who, Happens::Answer),
+            Step::Wake(who) => (who, HostEvent::Wake(self.hears_frames(who))),
+            Step::Commit(who) => (who, HostEvent::Commit(true, true)),
+            Step::Refuse(who, done) => (who, HostEvent::Commit(done, false)),
+            Step::ReadKernelReply(who) => (who, HostEvent::ReadKernelReply),
             Step::Drain | Step::Resume => {
                 self.commands += 1;
                 self.counts.unsettled = 0;
-                (0, Happens::Command(step == Step::Drain))
+                (0, HostEvent::Command(step == Step::Drain))
             }
-            Step::Pause(who) => (who, Happens::Pause),
-            Step::Continue(who) => (who, Happens::Continue),
+            Step::Pause(who) => (who, HostEvent::Pause),
+            Step::Continue(who) => (who, HostEvent::Continue),
             Step::Crash(who, goes_on) => {
-                self.to[usize::from(who)] = [None; ON_THE_WAY];
-                (who, Happens::Crash(goes_on))
+                self.to[usize::from(who)] = [None; MAX_IN_FLIGHT];
+                (who, HostEvent::Crash(goes_on))
             }
-            Step::Restart(who) => (who, Happens::Restart),
+            Step::Restart(who) => (who, HostEvent::Restart),
         };
         let to = usize::from(other(who));
-        let reaches = self.reach[to] == Reach::All && store.facts(self.hosts[to]).runs;
+        let reaches = self.reach[to] == Reach::All && store.properties(self.hosts[to]).runs;
         let undisturbed = self.faults_left == store.config.faults;
-        let turn = store.turn(self.hosts[usize::from(who)], what)?;
+        let turn = store.transition(self.hosts[usize::from(who)], what)?;
         self.hosts[usize::from(who)] = turn.host;
         if let Some(story) = story {
-            story.extend(turn.story.iter().map(|line| format!("{:>13}{} {line}", "", name(who))));
+            story.extend(turn.trace.iter().map(|line| format!("{:>13}{} {line}", "", name(who))));
         }
-        if let Some(lapse) = turn.lapse.as_ref().filter(|_| undisturbed) {
+        if let Some(lapse) = turn.fault_event.as_ref().filter(|_| undisturbed) {
             return Err(violation("without a fault no lease lapses", lapse));
         }
-        for &report in turn.said.iter().filter(|_| reaches) {
+        for &report in turn.sent.iter().filter(|_| reaches) {
             if self.to[to].iter().all(Option::is_some) {
                 self.take(other(who), 0);
             }
@@ -300,7 +303,7 @@ impl World {
     }
 
     /// Removes an in-flight report to a host.
-    fn take(&mut self, to: Who, n: u8) -> Option<(u32, u8)> {
+    fn take(&mut self, to: HostIndex, n: u8) -> Option<(u32, u8)> {
         let ways = &mut self.to[usize::from(to)];
         let taken = ways[usize::from(n)].take();
         ways[usize::from(n)..].rotate_left(1);
@@ -308,41 +311,43 @@ impl World {
     }
 
     /// Returns whether the host receives frames. Routers and clients are assumed to send some at all times.
-    fn hears_frames(&self, who: Who) -> bool {
+    fn hears_frames(&self, who: HostIndex) -> bool {
         self.reach[usize::from(who)] != Reach::Nothing
     }
 
     /// Renumbers the reports so that equivalent states use the same numbers.
     fn renumber(&mut self, store: &mut Store, tick: bool) -> Result<(), Violation> {
         // An agent can only mistake an old report for a new one after a crash.
-        let may_die = self.may_happen(store, Kind::Crash);
+        let may_die = self.may_happen(store, FaultKind::Crash);
         for (late, &host) in self.late.iter_mut().zip(&self.hosts) {
-            *late = late.map(|late| match !may_die && store.facts(host).runs && store.is_stale(host, late) {
-                true => STALE,
-                false => late,
+            *late = late.map(|late| {
+                match !may_die && store.properties(host).runs && store.is_stale(host, late) {
+                    true => STALE,
+                    false => late,
+                }
             });
         }
         let ways = self.to.as_flattened().iter().flatten().map(|way| way.0);
-        let live = store.live(self.hosts, ways.chain(self.late.into_iter().flatten()));
-        self.places().1.for_each(|report| *report = store.renamed(*report, live));
+        let live = store.live_reports(self.hosts, ways.chain(self.late.into_iter().flatten()));
+        self.indices_mut().1.for_each(|report| *report = store.renumber_report(*report, live));
         for (_, age) in self.to.as_flattened_mut().iter_mut().flatten() {
             *age = (*age + u8::from(tick)).min(store.config.slow as u8);
         }
         for host in &mut self.hosts {
-            *host = store.turn(*host, Happens::Pass(live, tick))?.host;
+            *host = store.transition(*host, HostEvent::Advance(live, tick))?.host;
         }
         Ok(())
     }
 
     /// Advances the time by half a heartbeat.
-    fn pass(&mut self, store: &mut Store) -> Result<(), Violation> {
+    fn advance_time(&mut self, store: &mut Store) -> Result<(), Violation> {
         self.renumber(store, true)?;
         self.counts.apart = match self.reach.iter().all(|&reach| reach != Reach::All) {
-            true => APART_TICKS,
+            true => PARTITION_GRACE_TICKS,
             false => self.counts.apart.saturating_sub(1),
         };
         let is_faulty = self.reach.iter().any(|&reach| reach != Reach::All)
-            || self.hosts.iter().any(|&host| !store.facts(host).awake);
+            || self.hosts.iter().any(|&host| !store.properties(host).awake);
         self.counts.unsettled =
             if is_faulty || self.is_settled(store) { 0 } else { self.counts.unsettled + 1 };
         Ok(())
@@ -351,18 +356,18 @@ impl World {
     /// Whether both hosts agree and the slice has one owner.
     fn is_settled(&self, store: &Store) -> bool {
         let [a, b] = self.serves(store);
-        self.hosts.iter().all(|&host| store.facts(host).settled) && a != b
+        self.hosts.iter().all(|&host| store.properties(host).settled) && a != b
     }
 
     /// Returns which hosts serve the slice. A host serves it if its kernel accepts it either directly or relayed from
     /// the other host.
     fn serves(&self, store: &Store) -> [bool; 2] {
-        let [a, b] = self.hosts.map(|host| store.facts(host));
-        [a.accepts || b.sends_on && a.takes, b.accepts || a.sends_on && b.takes]
+        let [a, b] = self.hosts.map(|host| store.properties(host));
+        [a.accepts || b.relays && a.accepts_relayed, b.accepts || a.relays && b.accepts_relayed]
     }
 
     /// Checks the invariants that must hold in every state.
-    fn judge(&self, store: &Store) -> Result<(), Violation> {
+    fn check_invariants(&self, store: &Store) -> Result<(), Violation> {
         let [a, b] = self.serves(store);
         let excused = self.counts.apart > 0 && store.config.partition == Partition::Serve;
         if a && b && !excused {
@@ -371,11 +376,13 @@ impl World {
         if self.faults_left == store.config.faults && !a && !b {
             return Err(violation("without a fault somebody serves", "nobody does"));
         }
-        if let Some(who) = [0, 1].into_iter().find(|&who| store.facts(self.hosts[usize::from(who)]).hides) {
+        if let Some(who) =
+            [0, 1].into_iter().find(|&who| store.properties(self.hosts[usize::from(who)]).accepts_unclaimed)
+        {
             let text = format!("{} accepts what its agent does not know of", name(who));
             return Err(violation("words cover deeds", &text));
         }
-        if self.counts.unsettled > store.config.bound() {
+        if self.counts.unsettled > store.config.recovery_bound_ticks() {
             let text = format!("not settled {} ticks after the last fault or command", self.counts.unsettled);
             return Err(violation("everything heals", &text));
         }
@@ -383,6 +390,6 @@ impl World {
     }
 }
 
-fn violation(promise: &'static str, text: &str) -> Violation {
-    Violation { promise, text: text.into() }
+fn violation(invariant: &'static str, text: &str) -> Violation {
+    Violation { invariant, text: text.into() }
 }

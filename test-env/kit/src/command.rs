@@ -14,24 +14,24 @@ use anyhow::{Context, Result, bail};
 pub fn run<S: AsRef<OsStr>>(program: &str, args: &[S]) -> Result<String> {
     let mut command = Command::new(program);
     command.args(args);
-    finish(&mut command)
+    run_command(&mut command)
 }
 
 /// Like [`run`], but for a command that has already been built.
 ///
 /// # Errors
 /// See [`run`].
-pub fn finish(command: &mut Command) -> Result<String> {
+pub fn run_command(command: &mut Command) -> Result<String> {
     let output =
         command.stdin(Stdio::null()).output().with_context(|| format!("could not start {command:?}"))?;
-    judge(command, &output)
+    check_output(command, &output)
 }
 
-/// Like [`finish`], but writes `input` to the program's standard input.
+/// Like [`run_command`], but writes `input` to the program's standard input.
 ///
 /// # Errors
 /// See [`run`]. The message also includes the input.
-pub fn finish_with_input(command: &mut Command, input: &str) -> Result<String> {
+pub fn run_with_input(command: &mut Command, input: &str) -> Result<String> {
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -41,10 +41,10 @@ pub fn finish_with_input(command: &mut Command, input: &str) -> Result<String> {
     // The programs used here read all their input before writing much output, so full pipes cannot cause a deadlock.
     child.stdin.take().context("no standard input")?.write_all(input.as_bytes())?;
     let output = child.wait_with_output()?;
-    judge(command, &output).with_context(|| format!("its input was:\n{input}"))
+    check_output(command, &output).with_context(|| format!("its input was:\n{input}"))
 }
 
-fn judge(command: &Command, output: &Output) -> Result<String> {
+fn check_output(command: &Command, output: &Output) -> Result<String> {
     if !output.status.success() {
         bail!("{command:?} ended with {}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
     }

@@ -145,7 +145,7 @@ pub fn neighbour_solicitation(source: Mac, asker: Ipv6Addr, target: Ipv6Addr) ->
 #[must_use]
 pub fn udp_packet(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Vec<u8> {
     let packet = ip(from.ip(), to.ip()).udp(from.port(), to.port());
-    written(|out| packet.write(out, payload))
+    write_to_vec(|out| packet.write(out, payload))
 }
 
 /// Builds an IP packet that contains a TCP segment with the given flags.
@@ -158,15 +158,15 @@ pub fn tcp_packet(from: SocketAddr, to: SocketAddr, flags: u8, payload: &[u8]) -
         ..TcpHeader::new(from.port(), to.port(), 1000, 0x2000)
     };
     let packet = ip(from.ip(), to.ip()).tcp_header(header);
-    written(|out| packet.write(out, payload))
+    write_to_vec(|out| packet.write(out, payload))
 }
 
 /// Builds an IP packet that contains an ICMP or ICMPv6 message.
 #[must_use]
 pub fn icmp_packet(from: IpAddr, to: IpAddr, kind: u8, body: &[u8]) -> Vec<u8> {
     match from {
-        IpAddr::V4(_) => written(|out| ip(from, to).icmpv4_raw(kind, 0, [0; 4]).write(out, body)),
-        IpAddr::V6(_) => written(|out| ip(from, to).icmpv6_raw(kind, 0, [0; 4]).write(out, body)),
+        IpAddr::V4(_) => write_to_vec(|out| ip(from, to).icmpv4_raw(kind, 0, [0; 4]).write(out, body)),
+        IpAddr::V6(_) => write_to_vec(|out| ip(from, to).icmpv6_raw(kind, 0, [0; 4]).write(out, body)),
     }
 }
 
@@ -186,7 +186,7 @@ fn ip(from: IpAddr, to: IpAddr) -> PacketBuilderStep<IpHeaders> {
 
 /// Writes a packet to a buffer. This only fails if the payload is too long for the length fields, which does not happen
 /// in tests.
-fn written<E: std::fmt::Debug>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Vec<u8> {
+fn write_to_vec<E: std::fmt::Debug>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Vec<u8> {
     let mut out = Vec::new();
     write(&mut out).unwrap_or_else(|error| panic!("{error:?}"));
     out

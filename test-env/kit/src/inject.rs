@@ -20,14 +20,14 @@ impl Injector {
     /// # Errors
     /// Returns an error if the interface does not exist or the caller is not root.
     pub fn open(netns: &Netns, device: &str) -> Result<Self> {
-        netns.within(|| Self::open_here(device))
+        netns.within(|| Self::open_in_current_netns(device))
     }
 
     /// Like [`Self::open`], but in the calling thread's namespace.
     ///
     /// # Errors
     /// See [`Self::open`].
-    pub fn open_here(device: &str) -> Result<Self> {
+    pub fn open_in_current_netns(device: &str) -> Result<Self> {
         // With protocol 0, the socket receives nothing.
         Ok(Self { socket: packet_socket(device, 0)? })
     }

@@ -18,10 +18,10 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Guard that removes the status line on drop.
 #[derive(Debug)]
 #[must_use]
-pub struct Shown(());
+pub struct ProgressGuard(());
 
 /// Starts showing the status line.
-pub fn show() -> Shown {
+pub fn show() -> ProgressGuard {
     let line = LINE.get_or_init(ProgressBar::new_spinner);
     if let Ok(style) = ProgressStyle::with_template("{elapsed_precise}  {prefix}{wide_msg}") {
         line.set_style(style);
@@ -29,10 +29,10 @@ pub fn show() -> Shown {
     if !line.is_hidden() {
         line.enable_steady_tick(SECOND);
     }
-    Shown(())
+    ProgressGuard(())
 }
 
-impl Drop for Shown {
+impl Drop for ProgressGuard {
     fn drop(&mut self) {
         if let Some(line) = LINE.get() {
             line.finish_and_clear();
@@ -41,24 +41,24 @@ impl Drop for Shown {
 }
 
 /// Sets the status line's text to describe the current step.
-pub fn tell(what: impl Into<Cow<'static, str>>) {
+pub fn set_message(what: impl Into<Cow<'static, str>>) {
     if let Some(line) = LINE.get() {
         line.set_message(what);
     }
 }
 
 /// Sets a prefix that identifies the current stage of the work, such as `power cut 3 of 10`.
-pub fn part(what: &str, number: usize, of: usize) {
+pub fn set_stage(what: &str, number: usize, of: usize) {
     if let Some(line) = LINE.get() {
         line.set_prefix(format!("{what} {number} of {of}: "));
     }
 }
 
 /// Sleeps while showing how much of the time has elapsed.
-pub fn pass(what: &str, span: Duration) {
+pub fn sleep_with_progress(what: &str, span: Duration) {
     let began = Instant::now();
     while let Some(left) = span.checked_sub(began.elapsed()).filter(|left| !left.is_zero()) {
-        tell(format!("{what}, {} s of {}", began.elapsed().as_secs(), span.as_secs()));
+        set_message(format!("{what}, {} s of {}", began.elapsed().as_secs(), span.as_secs()));
         sleep(left.min(SECOND));
     }
 }

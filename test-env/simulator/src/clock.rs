@@ -5,14 +5,14 @@ use std::time::Duration;
 use onemac_core::time::Time;
 
 /// Real time in nanoseconds since the start of the simulation, valid for up to four hours. Hosts cannot read it.
-pub type At = u64;
+pub type SimTime = u64;
 
 /// One millisecond of real time.
-pub const MS: At = 1_000_000;
+pub const MS: SimTime = 1_000_000;
 
 /// Converts a duration to nanoseconds of real time.
-pub fn nanos(d: Duration) -> At {
-    d.as_nanos() as At
+pub fn nanos(d: Duration) -> SimTime {
+    d.as_nanos() as SimTime
 }
 
 /// A host's clock, which has an arbitrary offset and may run fast or slow.
@@ -26,17 +26,17 @@ pub struct Clock {
 
 impl Clock {
     /// Returns the clock's reading at real time `at`.
-    pub fn read(&self, at: At) -> Time {
+    pub fn read(&self, at: SimTime) -> Time {
         Time(self.origin + at * (1_000_000 + self.fast_ppm).unsigned_abs() / 1_000_000)
     }
 
     /// Converts a duration measured by this clock to real time.
-    pub fn lasts(&self, d: Duration) -> At {
-        self.when(Time(self.origin + nanos(d)))
+    pub fn to_real_duration(&self, d: Duration) -> SimTime {
+        self.to_real_time(Time(self.origin + nanos(d)))
     }
 
     /// Returns the earliest real time at which the clock reads at least `time`.
-    pub fn when(&self, time: Time) -> At {
+    pub fn to_real_time(&self, time: Time) -> SimTime {
         let passed = time.0.saturating_sub(self.origin);
         passed.saturating_mul(1_000_000).div_ceil((1_000_000 + self.fast_ppm).unsigned_abs())
     }
@@ -52,7 +52,7 @@ mod tests {
             let clock = Clock { origin: 12_345, fast_ppm };
             for at in [0, 1, MS, 3_333_333_333, 77 * MS + 1] {
                 let shown = clock.read(at);
-                let when = clock.when(shown);
+                let when = clock.to_real_time(shown);
                 assert!(when <= at && clock.read(when) >= shown);
                 assert!(when == 0 || clock.read(when - 1) < shown);
             }

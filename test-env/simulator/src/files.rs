@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use onemac_config::{self as file, AllFailed, Definition, Host, PortRange, Protocol, ServiceHost, Track};
+use onemac_config::{self as file, AllFailed, ClusterConfig, Host, PortRange, Protocol, ServiceHost, Track};
 use onemac_core::node::Partition;
 use onemac_core::service::{Mode, Service};
-use onemac_decisions::definitions::Named;
+use onemac_decisions::configs::HashedConfig;
 
 use crate::config::Config;
-use crate::dice::Dice;
 use crate::name::name;
+use crate::rng::SimRng;
 
 /// The cluster secret, which is also the key used to derive configuration IDs.
 pub const SECRET: [u8; 32] = [7; 32];
@@ -20,24 +20,24 @@ pub const OLD_SECRET: [u8; 32] = [6; 32];
 /// Number of the first file that omits hosts. Earlier files differ only in their weights.
 pub const FEWER_HOSTS: u8 = 4;
 /// Number of a file that differs from the first one only in a setting that has no effect.
-pub const ODD: u8 = 7;
+pub const NO_OP_CHANGE: u8 = 7;
 
-static PLAIN: LazyLock<Definition> = LazyLock::new(|| {
+static PLAIN: LazyLock<ClusterConfig> = LazyLock::new(|| {
     let text = "cluster: sim\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{ name: a, gossip: '192.0.2.1:1', interface: eth0 }]";
     onemac_config::parse("", text).expect("the definition is valid")
 });
 
 /// Returns the file with the given number. The run starts with file 0.
-pub fn file(config: &Config, number: u8) -> Named {
-    let mut dice = Dice::new(config.seed, 10);
-    let mut other = Dice::new(config.seed, 100 + u64::from(number));
+pub fn file(config: &Config, number: u8) -> HashedConfig {
+    let mut rng = SimRng::new(config.seed, 10);
+    let mut other = SimRng::new(config.seed, 100 + u64::from(number));
     let host = |i: usize| {
-        let first = if dice.chance(800) { 1 } else { dice.roll(4) as u8 };
-        let differs = ![0, ODD].contains(&number) && other.chance(500);
+        let first = if rng.chance(800) { 1 } else { rng.below(4) as u8 };
+        let differs = ![0, NO_OP_CHANGE].contains(&number) && other.chance(500);
         let weight = if i == 0 {
             first.max(1)
         } else if differs {
-            other.roll(4) as u8
+            other.below(4) as u8
         } else {
             first
         };
@@ -45,13 +45,13 @@ pub fn file(config: &Config, number: u8) -> Named {
         Host { name: name(i), gossip, weight, ..PLAIN.hosts[0].clone() }
     };
     let mut hosts: Vec<Host> = (0..config.hosts).map(host).collect();
-    if (FEWER_HOSTS..ODD).contains(&number) {
-        let stays = name(other.roll(config.hosts as u64) as usize);
+    if (FEWER_HOSTS..NO_OP_CHANGE).contains(&number) {
+        let stays = name(other.below(config.hosts as u64) as usize);
         let left_out = other.pick(&[200, 400, 800]);
         hosts.retain(|host| host.name == stays || !other.chance(left_out));
         hosts[0].weight = hosts[0].weight.max(1);
     }
-    let definition = Definition {
+    let cluster_config = ClusterConfig {
         slices: config.slices,
         partition: match config.partition {
             Partition::Serve => file::Partition::Serve,
@@ -67,15 +67,15 @@ pub fn file(config: &Config, number: u8) -> Named {
         services: config.services.iter().zip(1..).map(|(it, port)| service(config, it, port)).collect(),
         ..PLAIN.clone()
     };
-    Named::new(definition, &SECRET)
+    HashedConfig::new(cluster_config, &SECRET)
 }
 
 /// Returns the config of a single-host cluster, copied from the first file but with a different cluster name.
-pub fn copy(config: &Config, host: usize) -> Named {
-    let mut definition = Definition::clone(&file(config, 0).definition);
-    definition.cluster = "copy".into();
-    definition.hosts.retain(|it| it.name == name(host));
-    Named::new(definition, &SECRET)
+pub fn foreign_cluster_file(config: &Config, host: usize) -> HashedConfig {
+    let mut cluster_config = ClusterConfig::clone(&file(config, 0).config);
+    cluster_config.cluster = "copy".into();
+    cluster_config.hosts.retain(|it| it.name == name(host));
+    HashedConfig::new(cluster_config, &SECRET)
 }
 
 /// Converts a service to its config file representation. Every third run has a service with session tracking.
@@ -87,13 +87,13 @@ fn service(config: &Config, service: &Service, port: u16) -> file::Service {
     let has_ports = service.name != "default";
     file::Service {
         name: service.name.clone(),
-        ports: has_ports.then_some(PortRange::one(port)).into_iter().collect(),
+        ports: has_ports.then_some(PortRange::single(port)).into_iter().collect(),
         protocols: [Protocol::Tcp, Protocol::Udp].into_iter().filter(|_| has_ports).collect(),
         mode,
         preempt,
         hosts: service.hosts.iter().cloned().map(|(name, weight)| ServiceHost { name, weight }).collect(),
         track: if has_ports && config.seed.is_multiple_of(3) { Track::Sessions } else { Track::Auto },
-        all_failed: if service.ill_serve { AllFailed::Serve } else { AllFailed::Silent },
+        all_failed: if service.serve_when_all_unhealthy { AllFailed::Serve } else { AllFailed::Silent },
         ..file::Service::default()
     }
 }

@@ -9,52 +9,52 @@ use onemac_core::slice_states::{self, ServiceSlices, SliceStates};
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
 
-use crate::clock::{At, MS};
+use crate::clock::{MS, SimTime};
 use crate::mask::Mask;
 use crate::name::index;
 
 /// Connections that are open on other hosts. Maps each host and slice to the start time of its newest connection. An
 /// entry also covers all older connections, whether or not they are still open.
-pub type Elsewhere = BTreeMap<(usize, u32), At>;
+pub type RemoteConnections = BTreeMap<(usize, u32), SimTime>;
 
 /// Request to the kernel.
 #[derive(Clone, Debug)]
-pub enum Work {
+pub enum KernelRequest {
     /// Install exactly these slice states, which were decided at the given time, and do not reset the given connections
     /// in inherited slices.
-    Apply(Change, Elsewhere, At),
+    Apply(Change, RemoteConnections, SimTime),
     /// Set the lease expiry time.
     Renew(Time),
     /// Remove all slice states, because the agent has exited gracefully.
     Clear,
 }
 
-impl Work {
+impl KernelRequest {
     /// Returns the lease expiry time that the request sets, if any. `Some(None)` means that it removes the lease.
     pub fn lease(&self) -> Option<Option<Time>> {
         match self {
-            Work::Apply(change, ..) => Some(change.lease_until),
-            Work::Renew(until) => Some(Some(*until)),
-            Work::Clear => None,
+            KernelRequest::Apply(change, ..) => Some(change.lease_until),
+            KernelRequest::Renew(until) => Some(Some(*until)),
+            KernelRequest::Clear => None,
         }
     }
 }
 
 /// Slice states in a kernel.
 #[derive(Clone, Debug, Default)]
-pub struct Holds {
+pub struct InstalledSlices {
     /// Slice states as requested.
-    pub told: SliceStates,
+    pub requested: SliceStates,
     /// Slices whose new flows are accepted.
     pub accepted: Mask,
     /// Accepted slices whose unknown connections are reset.
     pub resets: Mask,
     /// Accepted slices whose unknown connections are reset unless they are known to be open on another host.
-    pub heir: Mask,
+    pub successor: Mask,
     /// Accepted slices without resets, because another host has connections.
     pub silent: Mask,
     /// Connections known to be open on other hosts.
-    pub elsewhere: Elsewhere,
+    pub elsewhere: RemoteConnections,
     /// Slices whose packets are accepted if another host relays them.
     pub incoming: Mask,
     /// Relayed slices, by receiving host.
@@ -63,26 +63,33 @@ pub struct Holds {
     pub connections: Mask,
 }
 
-impl Holds {
+impl InstalledSlices {
     /// Converts slice states into bitmasks for fast lookup.
-    pub fn of(told: &SliceStates, elsewhere: Elsewhere, services: &[Service], slices: u32) -> Self {
+    pub fn from_states(
+        told: &SliceStates,
+        elsewhere: RemoteConnections,
+        services: &[Service],
+        slices: u32,
+    ) -> Self {
         let mask = |set: &dyn Fn(&ServiceSlices) -> SliceSet| {
-            Mask::of(&slice_states::pick(told, set), services, slices)
+            Mask::from_claims(&slice_states::select_per_service(told, set), services, slices)
         };
         let mut hosts: Vec<&String> = told.values().flat_map(|h| h.relaying.keys()).collect();
         hosts.sort_unstable();
         hosts.dedup();
         let to = |host: &String| mask(&|h| h.relaying.get(host).cloned().unwrap_or_default());
-        Holds {
+        InstalledSlices {
             accepted: mask(&|h| h.accepted.clone()),
-            resets: mask(&|h| h.accepted.minus(&h.shared).minus(&h.taking)),
-            heir: mask(&|h| h.accepted.and(&h.heir).minus(&h.taking)),
-            silent: mask(&|h| h.accepted.and(&h.shared).minus(&h.heir).minus(&h.taking)),
+            resets: mask(&|h| h.accepted.difference(&h.shared).difference(&h.taking)),
+            successor: mask(&|h| h.accepted.intersection(&h.successor).difference(&h.taking)),
+            silent: mask(&|h| {
+                h.accepted.intersection(&h.shared).difference(&h.successor).difference(&h.taking)
+            }),
             elsewhere,
             incoming: mask(&|h| h.incoming.clone()),
             relaying: hosts.into_iter().filter_map(|host| Some((index(host)?, to(host)))).collect(),
-            connections: mask(&|h| h.connections()),
-            told: told.clone(),
+            connections: mask(&|h| h.connection_only_slices()),
+            requested: told.clone(),
         }
     }
 }
@@ -91,56 +98,56 @@ impl Holds {
 #[derive(Debug, Default)]
 pub struct Kernel {
     /// Slice states that are in effect while the lease is valid.
-    pub holds: Holds,
+    pub holds: InstalledSlices,
     /// Time at which the agent decided on these states.
-    pub decided: At,
+    pub decided: SimTime,
     /// Lease expiry time, on the host's clock.
     pub lease_until: Time,
     /// Delay with which the kernel notices that a lease has expired, in nanoseconds.
     pub late: u64,
     /// Requests of this host's agents, each with the number of the agent.
-    pub queue: VecDeque<(u64, Work)>,
+    pub queue: VecDeque<(u64, KernelRequest)>,
     /// Maximum time to apply a change, in milliseconds.
     pub slow_ms: u64,
     /// Fraction of changes that are rejected, in thousandths.
     pub refuses: u64,
     /// Time until which the kernel applies no changes.
-    pub stuck_until: At,
+    pub stuck_until: SimTime,
     /// Time until which the kernel rejects renewals.
-    pub no_renewals_until: At,
+    pub no_renewals_until: SimTime,
     /// Whether the wall clock has jumped. If so, the kernel accepts no traffic until it is given a new lease expiry
     /// time.
     pub jumped: bool,
     /// Slices that have open connections on this host.
     pub alive: Mask,
     /// Start time of each slice's newest connection, whether or not it is still open.
-    pub began: Vec<At>,
+    pub began: Vec<SimTime>,
 }
 
 impl Kernel {
     /// Returns whether the lease is valid when the host's clock reads `now`.
-    pub fn is_open(&self, now: Time) -> bool {
+    pub fn is_lease_valid(&self, now: Time) -> bool {
         now.0 < self.lease_until.0.saturating_add(self.late) && self.lease_until.0 > 0 && !self.jumped
     }
 
     /// Returns whether any of the agent's changes are still queued.
-    pub fn is_behind(&self) -> bool {
-        self.queue.iter().any(|(_, work)| matches!(work, Work::Apply(..)))
+    pub fn has_pending_changes(&self) -> bool {
+        self.queue.iter().any(|(_, work)| matches!(work, KernelRequest::Apply(..)))
     }
 
     /// Returns the maximum time from `now` until all requests have been applied, assuming that none is rejected.
-    pub fn takes(&self, now: At) -> At {
+    pub fn max_latency(&self, now: SimTime) -> SimTime {
         let one = (self.slow_ms + 1) * MS;
         self.stuck_until.saturating_sub(now) + one * (self.queue.len() as u64 + 2)
     }
 
     /// Returns the start time of a slice's newest connection.
-    pub fn newest(&self, slice: u32) -> At {
+    pub fn newest_connection(&self, slice: u32) -> SimTime {
         self.began.get(slice as usize).copied().unwrap_or_default()
     }
 
     /// Opens connections in these slices.
-    pub fn connect(&mut self, served: &Mask, now: At) {
+    pub fn connect(&mut self, served: &Mask, now: SimTime) {
         self.alive = self.alive.or(served);
         for slice in served.iter() {
             if self.began.len() <= slice as usize {
@@ -152,6 +159,6 @@ impl Kernel {
 
     /// Returns the slices for which the kernel directly accepts new flows when the host's clock reads `now`.
     pub fn accepts(&self, now: Time) -> Mask {
-        if self.is_open(now) { self.holds.accepted } else { Mask::default() }
+        if self.is_lease_valid(now) { self.holds.accepted } else { Mask::default() }
     }
 }

@@ -7,15 +7,15 @@ use clap::{Parser, ValueEnum};
 use onemac_core::node::{Mutation, Partition, RULES};
 use onemac_sim::clock::MS;
 use onemac_sim::config::Config;
-use onemac_sim::fault::{Planned, plan};
+use onemac_sim::fault::{PlannedFault, plan};
 use onemac_sim::run::run;
+use onemac_sim::scenarios::violations;
 use onemac_sim::shorten::shorten;
-use onemac_sim::stories::violations;
 use onemac_sim::summary::{Series, Summary, run_all};
 use onemac_testkit::progress;
 
 /// Number of other seeds with which the faults of a failing run are replayed.
-const OTHERS: u64 = 100;
+const REPLAY_SEEDS: u64 = 100;
 
 /// Runs the protocol under randomly generated faults and reports whether an invariant is violated.
 #[derive(Parser)]
@@ -77,19 +77,19 @@ fn main() -> ExitCode {
         admin: arguments.admin,
         mutation: arguments.without,
         threads: threads.unwrap_or(1),
-        enough: arguments.enough,
+        max_violations: arguments.enough,
     };
     let begun = std::time::Instant::now();
     let shown = progress::show();
     let summary = run_all(&series, |done| {
         if done.is_multiple_of(100) {
-            progress::tell(format!("{done} of {} runs", series.seeds));
+            progress::set_message(format!("{done} of {} runs", series.seeds));
         }
     });
     drop(shown);
-    let tell = |config: &Config, plan: &[Planned]| {
+    let tell = |config: &Config, plan: &[PlannedFault]| {
         if arguments.tell {
-            run(config, plan, true).story.iter().for_each(|line| println!("{line}"));
+            run(config, plan, true).trace.iter().for_each(|line| println!("{line}"));
         }
     };
     if let Some((seed, violation)) = summary.violations.first() {
@@ -111,8 +111,11 @@ fn main() -> ExitCode {
         println!("{how}");
         // Any change to the core makes a seed produce a different run, but this fault list can still show whether the
         // bug is fixed.
-        let others = violations(OTHERS, config.mutation, &short, &config);
-        println!("with other dice the same faults break a promise in {} of {OTHERS} runs\n", others.len());
+        let others = violations(REPLAY_SEEDS, config.mutation, &short, &config);
+        println!(
+            "with other dice the same faults break a promise in {} of {REPLAY_SEEDS} runs\n",
+            others.len()
+        );
     } else {
         let config = series.config(series.from);
         tell(&config, &plan(&config));
@@ -136,10 +139,13 @@ fn print(summary: &Summary, seconds: f64) {
     let kinds: Vec<String> =
         summary.counts.faults.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
     println!("faults by kind: {}", kinds.join(", "));
-    println!("{} runs with one host's faults, or an operator's commands, alone", summary.counts.judged);
+    println!(
+        "{} runs with one host's faults, or an operator's commands, alone",
+        summary.counts.impact_checked
+    );
     println!(
         "{} lists of connections asked for, {} taken in, {} too late",
-        summary.counts.asks, summary.counts.lists, summary.counts.late_lists
+        summary.counts.list_requests, summary.counts.lists, summary.counts.late_lists
     );
     println!(
         "healed: median {:.2}, 99 % {:.2}, all {:.2} of the bound; slowest {:.0} ms",

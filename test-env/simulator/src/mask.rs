@@ -9,7 +9,7 @@ pub struct Mask([u64; 4]);
 
 impl Mask {
     /// Converts claims into a mask, given that each of the `services` has `slices` slices.
-    pub fn of(claims: &Claims, services: &[Service], slices: u32) -> Mask {
+    pub fn from_claims(claims: &Claims, services: &[Service], slices: u32) -> Mask {
         let mut mask = Mask::default();
         for (i, service) in services.iter().enumerate() {
             for slice in claims.get(&service.name).into_iter().flat_map(|set| set.iter()) {

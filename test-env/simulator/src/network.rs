@@ -6,15 +6,15 @@ use onemac_core::connection_lists::List;
 use onemac_core::report::{Claims, Stamp};
 use onemac_decisions::commands::AdminCommand;
 
-use crate::clock::{At, MS};
-use crate::dice::Dice;
+use crate::clock::{MS, SimTime};
+use crate::rng::SimRng;
 
 /// Number of bytes in a frame in addition to its message.
-const AROUND_A_MESSAGE: u64 = 52;
+const FRAME_OVERHEAD: u64 = 52;
 
 /// Request for a list of connections.
 #[derive(Clone, Debug)]
-pub struct Ask {
+pub struct ConnectionRequest {
     /// ID of the request, which the reply echoes.
     pub round: Stamp,
     /// Slices, by service.
@@ -22,7 +22,7 @@ pub struct Ask {
 }
 
 /// A host and slice, with the start time of its newest connection. The entry also covers all older connections.
-pub type Newest = ((usize, u32), At);
+pub type NewestConnection = ((usize, u32), SimTime);
 
 /// Content of a packet.
 #[derive(Clone, Debug)]
@@ -39,9 +39,9 @@ pub enum Content {
         bytes: Option<Rc<[u8]>>,
     },
     /// A request for a list of connections.
-    Ask(Rc<Ask>),
+    ConnectionRequest(Rc<ConnectionRequest>),
     /// The reply to such a request.
-    List(Rc<List<Newest>>),
+    List(Rc<List<NewestConnection>>),
     /// An operator command and its ID.
     Command(u64, AdminCommand),
     /// The result of a command.
@@ -53,7 +53,7 @@ impl Content {
     /// as 0.
     pub fn size(&self) -> u64 {
         match self {
-            Content::Frame(frame) => frame.len() as u64 - AROUND_A_MESSAGE,
+            Content::Frame(frame) => frame.len() as u64 - FRAME_OVERHEAD,
             Content::Datagram { bytes: Some(bytes), .. } => bytes.len() as u64,
             _ => 0,
         }
@@ -71,7 +71,7 @@ pub struct Datagram {
 
 /// Impairment of one direction of a host's port or of a link between two hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Damage {
+pub struct Impairment {
     /// Fraction of packets that are lost, in thousandths.
     pub loss: u64,
     /// Additional delay of all packets, in milliseconds.
@@ -86,14 +86,14 @@ pub struct Damage {
     pub no_datagrams: bool,
 }
 
-impl Damage {
+impl Impairment {
     /// Returns the delivery time of a packet that would otherwise be delivered at `at`, or `None` if it is lost.
-    pub fn pass(&self, dice: &mut Dice, at: At, content: &Content) -> Option<At> {
+    pub fn delivery_time(&self, rng: &mut SimRng, at: SimTime, content: &Content) -> Option<SimTime> {
         let is_datagram = !matches!(content, Content::Frame(_));
         let is_lost = self.no_datagrams && is_datagram
             || self.largest > 0 && content.size() > self.largest
-            || self.loss > 0 && dice.chance(self.loss);
-        let jitter = if self.jitter_ms > 0 { dice.roll(self.jitter_ms * 1000) * 1000 } else { 0 };
+            || self.loss > 0 && rng.chance(self.loss);
+        let jitter = if self.jitter_ms > 0 { rng.below(self.jitter_ms * 1000) * 1000 } else { 0 };
         let at = at + self.late_ms * MS + jitter;
         let burst = self.burst_ms * MS;
         (!is_lost).then(|| if burst > 0 { at.div_ceil(burst) * burst } else { at })
@@ -105,11 +105,11 @@ impl Damage {
 pub struct Network {
     hosts: usize,
     /// Faults of each link, by sender and receiver.
-    links: Vec<Vec<Damage>>,
+    links: Vec<Vec<Impairment>>,
     /// Fraction of datagrams that are lost, in thousandths.
     pub loss: u64,
     /// Fraction of datagrams that are duplicated, in thousandths.
-    pub doubles: u64,
+    pub duplicates: u64,
     /// Maximum delay of ordinary datagrams, in microseconds.
     pub usual_us: u64,
     /// Maximum delay of the one datagram in ten that is slow, in microseconds.
@@ -120,11 +120,11 @@ impl Network {
     /// Creates a healthy network.
     pub fn new(hosts: usize) -> Self {
         let links = vec![Vec::new(); hosts * hosts];
-        Network { hosts, links, loss: 0, doubles: 0, usual_us: 2_000, slow_us: 8_000 }
+        Network { hosts, links, loss: 0, duplicates: 0, usual_us: 2_000, slow_us: 8_000 }
     }
 
     /// Adds or removes an impairment on a link.
-    pub fn trouble(&mut self, from: usize, to: usize, trouble: Damage, begins: bool) {
+    pub fn set_impairment(&mut self, from: usize, to: usize, trouble: Impairment, begins: bool) {
         let link = &mut self.links[from * self.hosts + to];
         match link.iter().position(|&t| t == trouble) {
             _ if begins => link.push(trouble),
@@ -134,7 +134,7 @@ impl Network {
     }
 
     /// Returns a link's current impairments.
-    pub fn troubles(&self, from: usize, to: usize) -> &[Damage] {
+    pub fn impairments(&self, from: usize, to: usize) -> &[Impairment] {
         &self.links[from * self.hosts + to]
     }
 
@@ -144,13 +144,13 @@ impl Network {
     }
 
     /// Clears all faults.
-    pub fn mend(&mut self) {
+    pub fn clear_faults(&mut self) {
         *self = Network::new(self.hosts);
     }
 
     /// Returns a random delay for a datagram on a healthy link.
-    pub fn way(&self, dice: &mut Dice) -> At {
-        let longest = if dice.chance(100) { self.slow_us } else { self.usual_us };
-        dice.between(100, longest) * 1000
+    pub fn random_delay(&self, rng: &mut SimRng) -> SimTime {
+        let longest = if rng.chance(100) { self.slow_us } else { self.usual_us };
+        rng.between(100, longest) * 1000
     }
 }

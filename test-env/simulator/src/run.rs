@@ -3,14 +3,14 @@
 use onemac_core::node::{ASK_PAUSE_MAX, Partition};
 
 use crate::check::{Checks, liveness};
-use crate::clock::{At, MS, nanos};
-use crate::config::{Config, Kind};
-use crate::dice::Dice;
-use crate::fault::Planned;
+use crate::clock::{MS, SimTime, nanos};
+use crate::config::{Config, RunKind};
+use crate::convergence::{describe_divergence, is_converged};
+use crate::fault::PlannedFault;
 use crate::mask::Mask;
 use crate::name::name;
-use crate::whole::{is_whole, what_is_not_whole};
-use crate::world::{Counts, Excused, Violation, World, held_out_max};
+use crate::rng::SimRng;
+use crate::world::{Counts, ToleratedOverlaps, Violation, World, max_hold_down};
 
 /// Result of a run.
 #[derive(Clone, Debug)]
@@ -18,15 +18,15 @@ pub struct Outcome {
     /// Event counters.
     pub counts: Counts,
     /// Split brain that was tolerated because of a partition.
-    pub excused: Excused,
+    pub excused: ToleratedOverlaps,
     /// Time from the end of all faults until every slice had its owner.
-    pub healed: Option<At>,
+    pub healed: Option<SimTime>,
     /// Simulated duration.
-    pub lasted: At,
+    pub lasted: SimTime,
     /// The invariant violation, if there was one.
     pub violation: Option<Violation>,
     /// Lines of the trace, if it was requested.
-    pub story: Vec<String>,
+    pub trace: Vec<String>,
 }
 
 /// Returns the time after recovery within which clients must receive resets for connections that died with a host.
@@ -34,74 +34,75 @@ pub struct Outcome {
 /// This applies from the successor's point of view, even if other hosts have connections in the slice. The successor
 /// repeats its request after at most [`ASK_PAUSE_MAX`], datagrams are no longer being lost, and its kernel then has to
 /// apply the change.
-pub fn answering_bound(config: &Config) -> At {
+pub fn reset_bound(config: &Config) -> SimTime {
     nanos(ASK_PAUSE_MAX + config.timing.heartbeat * 4)
 }
 
 /// Returns the period after recovery during which no slice may move.
-fn calm(config: &Config) -> At {
-    nanos(config.timing.expiry() * 2).max(answering_bound(config) + nanos(config.timing.heartbeat))
+fn stability_period(config: &Config) -> SimTime {
+    nanos(config.timing.expiry() * 2).max(reset_bound(config) + nanos(config.timing.heartbeat))
 }
 
 /// Runs a plan.
-pub fn run(config: &Config, plan: &[Planned], tell: bool) -> Outcome {
+pub fn run(config: &Config, plan: &[PlannedFault], tell: bool) -> Outcome {
     let mut world = World::new(config.clone(), plan, Checks::new(config, plan));
-    world.story = tell.then(Vec::new);
+    world.trace = tell.then(Vec::new);
     let mut healed = None;
     let violation = phases(&mut world, plan.last().map_or(0, |last| last.at), &mut healed).err();
     Outcome {
         counts: world.counts.clone(),
-        excused: world.excused(),
+        excused: world.tolerated_overlaps(),
         healed,
         lasted: world.now,
         violation,
-        story: world.story.take().unwrap_or_default(),
+        trace: world.trace.take().unwrap_or_default(),
     }
 }
 
-fn phases(world: &mut World, last_fault: At, healed: &mut Option<At>) -> Result<(), Violation> {
+fn phases(world: &mut World, last_fault: SimTime, healed: &mut Option<SimTime>) -> Result<(), Violation> {
     let config = world.config.clone();
     // At least one host must serve in whatever state an admin leaves the cluster. A command for another host may take
     // up to three seconds to arrive.
     let left_alone =
-        if config.kind == Kind::Admin { (config.healing_bound() * 5 / 4).max(3300 * MS) } else { 0 };
-    world.run(config.trouble_ms * MS + left_alone, |_| false)?;
-    if config.kind == Kind::Lasting {
+        if config.kind == RunKind::Admin { (config.recovery_bound() * 5 / 4).max(3300 * MS) } else { 0 };
+    world.run(config.fault_phase_ms * MS + left_alone, |_| false)?;
+    if config.kind == RunKind::Persistent {
         world.run(last_fault.max(world.now) + liveness::bound(world) * 5 / 4, |_| false)?;
     }
 
     let start = world.now;
-    world.settle_definition();
-    let returns = who_returns(world, &mut Dice::new(config.seed, 4));
+    world.settle_config();
+    let returns = returning_hosts(world, &mut SimRng::new(config.seed, 4));
     world.heal(|host| returns.contains(&host));
     // A host that received no VIP traffic or had a fault is held down for longer each time, and some faults only become
     // apparent after they have healed.
-    let is_held = |w: &World| (0..w.hosts.len()).any(|host| w.is_held_out(host));
-    let held_until = start + held_out_max();
+    let is_held = |w: &World| (0..w.hosts.len()).any(|host| w.is_held_down(host));
+    let held_until = start + max_hold_down();
     let mut start = start;
     loop {
         if is_held(world) && world.now < held_until {
             world.run(held_until, |w| !is_held(w))?;
             start = world.now;
         }
-        if !world.run(start + config.healing_bound(), is_whole)? {
+        if !world.run(start + config.recovery_bound(), is_converged)? {
             if is_held(world) && world.now < held_until {
                 continue;
             }
-            let text = what_is_not_whole(world);
+            let text = describe_divergence(world);
             return Err(Violation { at: world.now, property: "healed in time", text });
         }
         let whole_since = world.now;
         // A datagram sent before the faults healed may disturb the cluster once more, but not for longer than the
         // bound.
-        let patience = answering_bound(&config);
-        let unanswered = |w: &World| w.now >= whole_since + patience && !w.unanswered(patience).is_empty();
-        if !world.run(world.now + calm(&config), |w| !is_whole(w) || unanswered(w))? {
+        let patience = reset_bound(&config);
+        let unanswered =
+            |w: &World| w.now >= whole_since + patience && !w.missing_resets(patience).is_empty();
+        if !world.run(world.now + stability_period(&config), |w| !is_converged(w) || unanswered(w))? {
             *healed = Some(whole_since - start);
             return Ok(());
         }
-        if is_whole(world) {
-            let text = what_is_unanswered(world, patience);
+        if is_converged(world) {
+            let text = describe_missing_resets(world, patience);
             return Err(Violation { at: world.now, property: "clients of the dead are told", text });
         }
     }
@@ -109,9 +110,9 @@ fn phases(world: &mut World, last_fault: At, healed: &mut Option<At>) -> Result<
 
 /// Chooses which hosts come back. In most runs all of them do. In the others, only as many return as the survivors need
 /// in order to serve.
-fn who_returns(world: &World, dice: &mut Dice) -> Vec<usize> {
+fn returning_hosts(world: &World, rng: &mut SimRng) -> Vec<usize> {
     let all = world.config.hosts;
-    if dice.chance(700) {
+    if rng.chance(700) {
         return (0..all).collect();
     }
     let mut runs: Vec<bool> = world.hosts.iter().map(|h| h.node.is_some() && !h.is_leaving()).collect();
@@ -129,9 +130,9 @@ fn who_returns(world: &World, dice: &mut Dice) -> Vec<usize> {
     returns
 }
 
-fn what_is_unanswered(world: &World, patience: At) -> String {
+fn describe_missing_resets(world: &World, patience: SimTime) -> String {
     let line = |(host, slices): (usize, Mask)| {
         format!("{} is silent about {:?}", name(host), slices.iter().collect::<Vec<_>>())
     };
-    world.unanswered(patience).into_iter().map(line).collect::<Vec<_>>().join("; ")
+    world.missing_resets(patience).into_iter().map(line).collect::<Vec<_>>().join("; ")
 }

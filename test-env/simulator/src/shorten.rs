@@ -1,20 +1,20 @@
 //! Reduces a failing run to a minimal set of faults using delta debugging (Zeller and Hildebrandt, 2002).
 
 use crate::config::Config;
-use crate::fault::Planned;
+use crate::fault::PlannedFault;
 use crate::run::run;
 use crate::world::Violation;
 
 /// Returns the shortest plan found that violates the same invariant, together with its violation. `plan` must cause a
 /// violation.
-pub fn shorten(config: &Config, plan: &[Planned], first: &Violation) -> (Vec<Planned>, Violation) {
+pub fn shorten(config: &Config, plan: &[PlannedFault], first: &Violation) -> (Vec<PlannedFault>, Violation) {
     let fails =
-        |plan: &[Planned]| run(config, plan, false).violation.filter(|v| v.property == first.property);
+        |plan: &[PlannedFault]| run(config, plan, false).violation.filter(|v| v.property == first.property);
     let mut best = (plan.to_vec(), first.clone());
     let mut parts = 2;
     while best.0.len() >= 2 {
         let size = best.0.len().div_ceil(parts);
-        let without = |i: usize| -> Vec<Planned> {
+        let without = |i: usize| -> Vec<PlannedFault> {
             let part = i * size..((i + 1) * size).min(best.0.len());
             best.0.iter().enumerate().filter(|(n, _)| !part.contains(n)).map(|(_, p)| p.clone()).collect()
         };

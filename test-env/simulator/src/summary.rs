@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use onemac_core::node::{Mutation, Partition};
 
-use crate::clock::At;
+use crate::clock::SimTime;
 use crate::config::Config;
 use crate::fault::plan;
 use crate::run::run;
-use crate::world::{Counts, Excused, Violation};
+use crate::world::{Counts, ToleratedOverlaps, Violation};
 
 /// Specifies which runs to execute.
 #[derive(Clone, Debug)]
@@ -29,15 +29,15 @@ pub struct Series {
     /// Number of threads.
     pub threads: usize,
     /// Number of violations after which no new runs are started.
-    pub enough: usize,
+    pub max_violations: usize,
 }
 
 impl Series {
     /// Returns the parameters of the run for a seed.
     pub fn config(&self, seed: u64) -> Config {
         let config = match self.admin {
-            true => Config::of_admin(seed, self.hosts),
-            false => Config::of_seed(seed, self.hosts, self.partition),
+            true => Config::admin_from_seed(seed, self.hosts),
+            false => Config::from_seed(seed, self.hosts, self.partition),
         };
         Config { mutation: self.mutation, ..config }
     }
@@ -53,12 +53,12 @@ pub struct Summary {
     /// Simulated duration of all runs.
     pub lasted: u128,
     /// Split brain that was tolerated because of a partition.
-    pub excused: Excused,
+    pub excused: ToleratedOverlaps,
     /// Sorted recovery times, measured from the end of the faults until every client was served, in thousandths of the
     /// bound.
     pub healed: Vec<u32>,
     /// The longest recovery time.
-    pub slowest: At,
+    pub slowest: SimTime,
     /// Invariant violations, sorted by seed.
     pub violations: Vec<(u64, Violation)>,
 }
@@ -81,23 +81,23 @@ pub fn run_all(series: &Series, progress: impl Fn(u64) + Sync) -> Summary {
             for (kind, count) in &outcome.counts.faults {
                 *total.counts.faults.entry(kind.clone()).or_default() += count;
             }
-            total.counts.judged += outcome.counts.judged;
+            total.counts.impact_checked += outcome.counts.impact_checked;
             total.counts.datagrams += outcome.counts.datagrams;
             total.counts.router_probes += outcome.counts.router_probes;
             total.counts.commits += outcome.counts.commits;
-            total.counts.asks += outcome.counts.asks;
+            total.counts.list_requests += outcome.counts.list_requests;
             total.counts.lists += outcome.counts.lists;
             total.counts.late_lists += outcome.counts.late_lists;
             total.lasted += u128::from(outcome.lasted);
             total.excused.times += outcome.excused.times;
             total.excused.lasted += outcome.excused.lasted;
             if let Some(healed) = outcome.healed {
-                total.healed.push((healed * 1000 / config.healing_bound()) as u32);
+                total.healed.push((healed * 1000 / config.recovery_bound()) as u32);
                 total.slowest = total.slowest.max(healed);
             }
             if let Some(violation) = outcome.violation {
                 total.violations.push((seed, violation));
-                if total.violations.len() >= series.enough {
+                if total.violations.len() >= series.max_violations {
                     next.store(series.seeds, Ordering::Relaxed);
                 }
             }

@@ -12,11 +12,11 @@ use crate::failure::SafetyViolation;
 
 /// A reply to a query.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct Reply {
     /// Time at which the reply arrived.
     pub at: Instant,
     /// Name of the host that sent the reply.
-    pub who: Arc<str>,
+    pub host: Arc<str>,
 }
 
 /// A query and its replies.
@@ -25,7 +25,7 @@ pub struct QueryLog {
     /// Time at which the query was sent.
     pub sent: Instant,
     /// All replies, in order of arrival. There should be exactly one.
-    pub answers: Vec<Answer>,
+    pub replies: Vec<Reply>,
 }
 
 /// All queries of one client, in the order in which they were sent.
@@ -55,7 +55,7 @@ impl ClientLog {
     /// Returns the host that last replied to this client.
     #[must_use]
     pub fn server(&self) -> Option<&Arc<str>> {
-        self.queries.iter().rev().find_map(|query| query.answers.first()).map(|answer| &answer.who)
+        self.queries.iter().rev().find_map(|query| query.replies.first()).map(|answer| &answer.host)
     }
 
     /// Returns the time at which the client recovered, which is the first reply after its last unanswered query since
@@ -64,19 +64,19 @@ impl ClientLog {
     /// Returns `None` if all queries were answered, and `Some(None)` if the client had not recovered by the end of the
     /// log.
     #[must_use]
-    pub fn served_again(&self, cut: Instant) -> Option<Option<Instant>> {
+    pub fn recovered_at(&self, cut: Instant) -> Option<Option<Instant>> {
         let last_lost =
-            self.queries.iter().rposition(|query| query.sent >= cut && query.answers.is_empty())?;
+            self.queries.iter().rposition(|query| query.sent >= cut && query.replies.is_empty())?;
         let after = &self.queries[last_lost + 1..];
-        Some(after.iter().filter_map(|query| query.answers.first()).map(|answer| answer.at).min())
+        Some(after.iter().filter_map(|query| query.replies.first()).map(|answer| answer.at).min())
     }
 
     /// Returns the longest gap between replies, including the gaps from `from` to the first reply and from the last
     /// reply to `to`.
     #[must_use]
-    pub fn longest_silence(&self, from: Instant, to: Instant) -> Duration {
+    pub fn longest_outage(&self, from: Instant, to: Instant) -> Duration {
         let mut times: Vec<Instant> =
-            self.queries.iter().flat_map(|query| &query.answers).map(|answer| answer.at).collect();
+            self.queries.iter().flat_map(|query| &query.replies).map(|answer| answer.at).collect();
         times.retain(|at| (from..to).contains(at));
         times.push(to);
         times.sort();
@@ -100,14 +100,14 @@ impl Log {
     /// Returns the number of queries that got exactly one reply.
     #[must_use]
     pub fn answered_once(&self) -> usize {
-        self.each_query().filter(|query| query.answers.len() == 1).count()
+        self.each_query().filter(|query| query.replies.len() == 1).count()
     }
 
     /// Returns whether every query sent since `from` has been answered.
     #[must_use]
     pub fn answered_since(&self, from: Instant) -> bool {
         let last = |client: &ClientLog| {
-            client.queries.iter().rev().take_while(|query| query.sent >= from).all(|q| !q.answers.is_empty())
+            client.queries.iter().rev().take_while(|query| query.sent >= from).all(|q| !q.replies.is_empty())
         };
         self.clients.iter().all(last)
     }
@@ -115,17 +115,17 @@ impl Log {
     /// Returns the number of queries that got no reply.
     #[must_use]
     pub fn lost(&self) -> usize {
-        self.each_query().filter(|query| query.answers.is_empty()).count()
+        self.each_query().filter(|query| query.replies.is_empty()).count()
     }
 
     /// Checks that every query got exactly one reply, and that it came from the right address.
     ///
     /// # Errors
     /// Returns an error that lists the queries with missing, duplicate or invalid replies.
-    pub fn ensure_once(&self, what: &str) -> Result<()> {
+    pub fn ensure_answered_once(&self, what: &str) -> Result<()> {
         // Check for safety violations first, because packet loss may be retried.
-        self.ensure_never_twice(what)?;
-        let losers: Vec<String> = self.losers().iter().map(|loser| format!("{loser:?}")).collect();
+        self.ensure_no_duplicates(what)?;
+        let losers: Vec<String> = self.clients_with_loss().iter().map(|loser| format!("{loser:?}")).collect();
         ensure_on_time!(
             losers.is_empty(),
             "{what}: {} of {} queries were lost. The clients, and the host that answered each last:{}{}",
@@ -141,7 +141,7 @@ impl Log {
     ///
     /// # Errors
     /// Returns an error that lists the offending queries.
-    pub fn ensure_never_twice(&self, what: &str) -> Result<()> {
+    pub fn ensure_no_duplicates(&self, what: &str) -> Result<()> {
         let (twice, errors) = (self.duplicates(), self.errors());
         if !twice.is_empty() {
             let message =
@@ -163,12 +163,12 @@ impl Log {
     pub fn duplicates(&self) -> Vec<String> {
         let mut found = Vec::new();
         for client in &self.clients {
-            for query in client.queries.iter().filter(|query| query.answers.len() > 1) {
+            for query in client.queries.iter().filter(|query| query.replies.len() > 1) {
                 let who: Vec<String> = query
-                    .answers
+                    .replies
                     .iter()
                     .map(|answer| {
-                        format!("{} after {:?}", answer.who, answer.at.saturating_duration_since(query.sent))
+                        format!("{} after {:?}", answer.host, answer.at.saturating_duration_since(query.sent))
                     })
                     .collect();
                 found.push(format!("{}: {}", client.client, who.join(", ")));
@@ -179,10 +179,10 @@ impl Log {
 
     /// Returns the clients that have an unanswered query, each with the host that last replied to it.
     #[must_use]
-    pub fn losers(&self) -> Vec<(IpAddr, Option<&str>)> {
+    pub fn clients_with_loss(&self) -> Vec<(IpAddr, Option<&str>)> {
         self.clients
             .iter()
-            .filter(|client| client.queries.iter().any(|query| query.answers.is_empty()))
+            .filter(|client| client.queries.iter().any(|query| query.replies.is_empty()))
             .map(|client| (client.client, client.server().map(|who| &**who)))
             .collect()
     }
@@ -218,10 +218,10 @@ impl Log {
     /// Returns the time from `cut` until the last client was served again, and the number of clients that lost queries.
     /// Returns `None` if a client has not recovered.
     #[must_use]
-    pub fn healed(&self, cut: Instant) -> Option<(Duration, usize)> {
+    pub fn recovery_time(&self, cut: Instant) -> Option<(Duration, usize)> {
         let mut last = Duration::ZERO;
         let mut hit = 0;
-        for at in self.clients.iter().filter_map(|client| client.served_again(cut)) {
+        for at in self.clients.iter().filter_map(|client| client.recovered_at(cut)) {
             hit += 1;
             last = last.max(at?.saturating_duration_since(cut));
         }
@@ -231,8 +231,8 @@ impl Log {
     /// Returns the longest gap between replies for any client between `from` and `to`, together with that client's
     /// address.
     #[must_use]
-    pub fn longest_silence(&self, from: Instant, to: Instant) -> Option<(Duration, IpAddr)> {
-        self.clients.iter().map(|client| (client.longest_silence(from, to), client.client)).max()
+    pub fn longest_outage(&self, from: Instant, to: Instant) -> Option<(Duration, IpAddr)> {
+        self.clients.iter().map(|client| (client.longest_outage(from, to), client.client)).max()
     }
 
     fn each_query(&self) -> impl Iterator<Item = &QueryLog> {
@@ -261,7 +261,7 @@ mod tests {
                 .iter()
                 .map(|(sent, answers)| QueryLog {
                     sent: at(*sent),
-                    answers: answers.iter().map(|ms| Answer { at: at(*ms), who: "h1".into() }).collect(),
+                    replies: answers.iter().map(|ms| Reply { at: at(*ms), host: "h1".into() }).collect(),
                 })
                 .collect(),
             errors: Vec::new(),
@@ -274,13 +274,16 @@ mod tests {
         let cut = start + Duration::from_millis(100);
         let log =
             client(start, &[(0, &[]), (110, &[111]), (210, &[]), (310, &[]), (410, &[415]), (510, &[511])]);
-        assert_eq!(log.served_again(cut), Some(Some(start + Duration::from_millis(415))));
+        assert_eq!(log.recovered_at(cut), Some(Some(start + Duration::from_millis(415))));
         let undisturbed = client(start, &[(0, &[]), (110, &[111])]);
-        assert_eq!(undisturbed.served_again(cut), None);
+        assert_eq!(undisturbed.recovered_at(cut), None);
         let dead = client(start, &[(110, &[111]), (210, &[])]);
-        assert_eq!(dead.served_again(cut), Some(None));
-        assert_eq!(log_of(vec![log, undisturbed.clone()]).healed(cut), Some((Duration::from_millis(315), 1)));
-        assert_eq!(log_of(vec![undisturbed, dead]).healed(cut), None);
+        assert_eq!(dead.recovered_at(cut), Some(None));
+        assert_eq!(
+            log_of(vec![log, undisturbed.clone()]).recovery_time(cut),
+            Some((Duration::from_millis(315), 1))
+        );
+        assert_eq!(log_of(vec![undisturbed, dead]).recovery_time(cut), None);
     }
 
     #[test]
@@ -288,9 +291,9 @@ mod tests {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let log = client(start, &[(0, &[300]), (0, &[400]), (0, &[450])]);
-        assert_eq!(log.longest_silence(start, at(1000)), Duration::from_millis(550));
-        assert_eq!(log.longest_silence(start, at(460)), Duration::from_millis(300));
-        assert_eq!(log.longest_silence(at(350), at(460)), Duration::from_millis(50));
+        assert_eq!(log.longest_outage(start, at(1000)), Duration::from_millis(550));
+        assert_eq!(log.longest_outage(start, at(460)), Duration::from_millis(300));
+        assert_eq!(log.longest_outage(at(350), at(460)), Duration::from_millis(50));
     }
 
     #[test]

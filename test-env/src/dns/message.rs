@@ -13,11 +13,11 @@ use crate::nameserver::ZONE;
 
 /// An encoded query that only needs its ID filled in.
 #[derive(Clone, Debug)]
-pub(super) struct Question {
+pub(super) struct QueryTemplate {
     bytes: Vec<u8>,
 }
 
-impl Question {
+impl QueryTemplate {
     /// Builds a TXT query for the lab's zone with an empty NSID option, which requests the server's name (RFC 5001).
     pub fn new() -> Result<Self> {
         let mut message = Message::new(0, MessageType::Query, OpCode::Query);
@@ -30,7 +30,7 @@ impl Question {
     }
 
     /// Returns the encoded query with the given ID.
-    pub fn numbered(&self, id: u16) -> Vec<u8> {
+    pub fn with_id(&self, id: u16) -> Vec<u8> {
         let mut bytes = self.bytes.clone();
         bytes[..2].copy_from_slice(&id.to_be_bytes());
         bytes
@@ -40,11 +40,11 @@ impl Question {
 /// Parses replies. Replies from the same host differ only in their ID, so the result is cached and each distinct reply
 /// is parsed once.
 #[derive(Debug, Default)]
-pub(super) struct Reader {
+pub(super) struct ReplyParser {
     known: HashMap<Vec<u8>, Arc<str>>,
 }
 
-impl Reader {
+impl ReplyParser {
     /// Returns the ID of a reply and the name of the host that sent it.
     pub fn read(&mut self, bytes: &[u8]) -> Result<(u16, Arc<str>)> {
         ensure!(bytes.len() > 12, "an answer of {} bytes", bytes.len());
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn query_has_id_and_nsid_option() {
-        let bytes = Question::new().unwrap().numbered(0xbeef);
+        let bytes = QueryTemplate::new().unwrap().with_id(0xbeef);
         let message = Message::from_vec(&bytes).unwrap();
         assert_eq!(message.metadata.id, 0xbeef);
         assert_eq!(message.queries[0].query_type, RecordType::TXT);
@@ -102,7 +102,7 @@ mod tests {
         edns.options_mut().insert(EdnsOption::NSID(NSIDPayload::new(b"h3".to_vec()).unwrap()));
         message.set_edns(edns);
         let mut bytes = message.to_vec().unwrap();
-        let mut reader = Reader::default();
+        let mut reader = ReplyParser::default();
         assert_eq!(reader.read(&bytes).unwrap(), (7, "h3".into()));
         bytes[1] = 9;
         assert_eq!(reader.read(&bytes).unwrap(), (9, "h3".into()));
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn rejects_query_as_reply() {
-        let bytes = Question::new().unwrap().numbered(1);
-        assert!(Reader::default().read(&bytes).is_err());
+        let bytes = QueryTemplate::new().unwrap().with_id(1);
+        assert!(ReplyParser::default().read(&bytes).is_err());
     }
 }

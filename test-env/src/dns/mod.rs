@@ -8,6 +8,6 @@ mod prober;
 mod tcp;
 mod udp;
 
-pub use log::{Answer, ClientLog, Log, QueryLog, Shares};
+pub use log::{ClientLog, Log, QueryLog, Reply, Shares};
 pub use perf::{Counts, Dnsperf};
 pub use prober::{Prober, Watch};

@@ -33,12 +33,12 @@ const OWN6: &str = "2001:db8:100::1:0";
 const TIMEOUT_S: u8 = 1;
 /// Limit on outstanding queries. It allows for several seconds of traffic, because dnsperf stops sending when it
 /// reaches the limit.
-const MOST_WAITING: u32 = 30_000;
+const MAX_OUTSTANDING: u32 = 30_000;
 /// A lower limit on outstanding queries, which keeps a server busy without overflowing any packet queue.
-const FEW_WAITING: u32 = 100;
+const SATURATION_WINDOW: u32 = 100;
 /// The addresses that are queried by default.
-const SHARED: (Ipv4Addr, Ipv6Addr) = (addr::VIP4, addr::VIP6);
-const PATIENCE: Duration = Duration::from_secs(20);
+const VIPS: (Ipv4Addr, Ipv6Addr) = (addr::VIP4, addr::VIP6);
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Statistics reported by dnsperf.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -101,7 +101,7 @@ impl Dnsperf {
     /// # Errors
     /// Returns an error if dnsperf cannot be started or the address translation rules cannot be loaded.
     pub fn start(lab: &Lab, per_second: u32) -> Result<Self> {
-        Self::start_with(lab, SHARED, MOST_WAITING, Some(per_second))
+        Self::start_with(lab, VIPS, MAX_OUTSTANDING, Some(per_second))
     }
 
     /// Like [`Self::start`], but sends at the highest rate that the machine can sustain. Each address family keeps 100
@@ -109,16 +109,16 @@ impl Dnsperf {
     ///
     /// # Errors
     /// See [`Self::start`].
-    pub fn start_flat_out(lab: &Lab) -> Result<Self> {
-        Self::start_flat_out_at(lab, SHARED)
+    pub fn start_unthrottled(lab: &Lab) -> Result<Self> {
+        Self::start_unthrottled_at(lab, VIPS)
     }
 
-    /// Like [`Self::start_flat_out`], but sends to the given IPv4 and IPv6 addresses.
+    /// Like [`Self::start_unthrottled`], but sends to the given IPv4 and IPv6 addresses.
     ///
     /// # Errors
     /// See [`Self::start`].
-    pub fn start_flat_out_at(lab: &Lab, servers: (Ipv4Addr, Ipv6Addr)) -> Result<Self> {
-        Self::start_with(lab, servers, FEW_WAITING, None)
+    pub fn start_unthrottled_at(lab: &Lab, servers: (Ipv4Addr, Ipv6Addr)) -> Result<Self> {
+        Self::start_with(lab, servers, SATURATION_WINDOW, None)
     }
 
     fn start_with(
@@ -128,7 +128,7 @@ impl Dnsperf {
         per_second: Option<u32>,
     ) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(1);
-        spread(lab)?;
+        install_address_mapping(lab)?;
         let queries = lab.dir().join("dnsperf.queries");
         fs::write(&queries, format!("{} TXT\n", ZONE.trim_end_matches('.')))?;
         let mut runs = Vec::new();
@@ -147,9 +147,10 @@ impl Dnsperf {
         }
         let perf = Self { runs };
         for (_, log) in &perf.runs {
-            poll_until(PATIENCE, || Ok(fs::read_to_string(log)?.contains("Started at"))).with_context(
-                || format!("dnsperf (Debian's package dnsperf) does not start: {}", tail(log, 5)),
-            )?;
+            poll_until(PROCESS_TIMEOUT, || Ok(fs::read_to_string(log)?.contains("Started at")))
+                .with_context(|| {
+                    format!("dnsperf (Debian's package dnsperf) does not start: {}", tail(log, 5))
+                })?;
         }
         Ok(perf)
     }
@@ -165,7 +166,7 @@ impl Dnsperf {
             process.signal(Signal::SIGINT)?;
         }
         for (process, log) in &mut self.runs {
-            process.wait_exit(PATIENCE)?;
+            process.wait_exit(PROCESS_TIMEOUT)?;
             let counts = read(log)?;
             all = Counts {
                 sent: all.sent + counts.sent,
@@ -183,7 +184,7 @@ impl Dnsperf {
 
 /// Installs rules that map each source port to a client address on egress, and restore dnsperf's own address on
 /// ingress.
-fn spread(lab: &Lab) -> Result<()> {
+fn install_address_mapping(lab: &Lab) -> Result<()> {
     let mut rules = String::from("table netdev spread\ndelete table netdev spread\ntable netdev spread {\n");
     rules += "chain out { type filter hook egress device eth0 priority 0;\n";
     let last = FIRST_PORT + CLIENTS - 1;
@@ -248,7 +249,7 @@ fn parse(text: &str) -> Result<Counts> {
 mod tests {
     use super::*;
 
-    const SAID: &str = "\
+    const SAMPLE_OUTPUT: &str = "\
 [Status] Testing complete (interruption)
 
 Statistics:
@@ -278,16 +279,20 @@ Statistics:
             slowest: Duration::from_micros(11_591),
             span: Duration::from_micros(3_980_900),
         };
-        assert_eq!(parse(SAID).unwrap(), counts);
+        assert_eq!(parse(SAMPLE_OUTPUT).unwrap(), counts);
     }
 
     #[test]
     fn defaults_interrupted_to_zero_and_rejects_malformed_reports() {
-        let calm = SAID
+        let calm = SAMPLE_OUTPUT
             .replace("  Queries interrupted:  3 (0.02%)\n", "")
             .replace("sent:         19905", "sent: 19902");
         assert_eq!(parse(&calm).unwrap().interrupted, 0);
-        for broken in [SAID.replace("19905", "19906"), SAID.replace("Queries lost", "Lost"), String::new()] {
+        for broken in [
+            SAMPLE_OUTPUT.replace("19905", "19906"),
+            SAMPLE_OUTPUT.replace("Queries lost", "Lost"),
+            String::new(),
+        ] {
             assert!(parse(&broken).is_err());
         }
     }

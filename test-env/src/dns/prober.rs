@@ -11,14 +11,14 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use super::log::Log;
 use super::tcp;
-use super::udp::Fleet;
-use crate::drops::Drops;
+use super::udp::UdpClients;
+use crate::drops::DropCounters;
 use crate::machine::{Disturbance, log_retry};
 use crate::netns::Netns;
 use crate::topology::{addr, client_v4, client_v6};
 
 /// How long a client waits for a reply before it retries.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to listen for duplicate replies after the first replies have arrived.
 const LINGER: Duration = Duration::from_millis(400);
 /// Delay between the queries of two clients in a round. The switch floods each query to every port, and all copies must
@@ -44,12 +44,12 @@ impl Prober {
     pub fn new(netns: &Netns, v4: u16, v6: u16) -> Self {
         let mut clients = client_v4(v4);
         clients.extend(client_v6(v6));
-        Self::at(netns, clients)
+        Self::with_clients(netns, clients)
     }
 
     /// Creates clients at the given addresses, which must be assigned in `netns`.
     #[must_use]
-    pub fn at(netns: &Netns, clients: Vec<IpAddr>) -> Self {
+    pub fn with_clients(netns: &Netns, clients: Vec<IpAddr>) -> Self {
         Self { netns: netns.clone(), clients }
     }
 
@@ -66,21 +66,21 @@ impl Prober {
     /// # Errors
     /// Returns an error if the clients cannot be set up. Unanswered queries are only recorded in the log.
     pub fn udp(&self) -> Result<Log> {
-        self.undisturbed(|| self.udp_round())
+        self.retry_on_disturbance(|| self.udp_round())
     }
 
     /// Runs a round, and adds the packet drop counters to its log if queries were lost. Repeats the round if there was
     /// no other error and the test machine itself dropped frames or stalled.
-    fn undisturbed(&self, round: impl Fn() -> Result<Log>) -> Result<Log> {
+    fn retry_on_disturbance(&self, round: impl Fn() -> Result<Log>) -> Result<Log> {
         let mut repeats = 0;
         loop {
-            let (disturbance, before) = (Disturbance::watch()?, Drops::count(&self.netns)?);
+            let (disturbance, before) = (Disturbance::watch()?, DropCounters::count(&self.netns)?);
             let mut log = round()?;
             let disturbance = disturbance.finish()?;
             if log.lost() == 0 {
                 return Ok(log);
             }
-            log.drops = Drops::count(&self.netns)?.since(&before);
+            log.drops = DropCounters::count(&self.netns)?.since(&before);
             match disturbance {
                 Some(what) if repeats < REPEATS && log.duplicates().is_empty() && log.errors().is_empty() => {
                     repeats += 1;
@@ -94,16 +94,16 @@ impl Prober {
     fn udp_round(&self) -> Result<Log> {
         self.netns.within(|| {
             let mut fleet = self.fleet()?;
-            self.open_the_way()?;
+            self.warm_up_path()?;
             for attempt in 0..TRIES {
                 for client in 0..self.clients.len() {
                     let log = &fleet.log().clients[client];
                     if log.server().is_none() && log.queries.len() <= attempt {
-                        fleet.ask(client);
+                        fleet.send_query(client);
                         fleet.listen_until(Instant::now() + PAUSE)?;
                     }
                 }
-                fleet.listen_until_served(Instant::now() + PATIENCE, |log| log.unserved().is_empty())?;
+                fleet.listen_until_served(Instant::now() + REPLY_TIMEOUT, |log| log.unserved().is_empty())?;
             }
             fleet.listen_until(Instant::now() + LINGER)?;
             Ok(fleet.into_log())
@@ -113,19 +113,20 @@ impl Prober {
     /// Sends queries from the first client of each address family until it is served, so that every machine on the path
     /// has resolved its next hop. After an outage, a router may take a second or more to retry neighbour resolution. It
     /// then sends all queued packets at once, which would overflow a CPU's backlog.
-    fn open_the_way(&self) -> Result<()> {
+    fn warm_up_path(&self) -> Result<()> {
         let first = |wanted: fn(&IpAddr) -> bool| self.clients.iter().copied().find(wanted);
         let openers: Vec<IpAddr> =
             [first(IpAddr::is_ipv4), first(IpAddr::is_ipv6)].into_iter().flatten().collect();
-        let mut fleet = Fleet::open(&openers, server_for)?;
-        let end = Instant::now() + PATIENCE * 4;
+        let mut fleet = UdpClients::open(&openers, server_for)?;
+        let end = Instant::now() + REPLY_TIMEOUT * 4;
         while Instant::now() < end && !fleet.log().unserved().is_empty() {
             for opener in 0..openers.len() {
                 if fleet.log().clients[opener].server().is_none() {
-                    fleet.ask(opener);
+                    fleet.send_query(opener);
                 }
             }
-            fleet.listen_until_served(Instant::now() + PATIENCE / 10, |log| log.unserved().is_empty())?;
+            fleet
+                .listen_until_served(Instant::now() + REPLY_TIMEOUT / 10, |log| log.unserved().is_empty())?;
         }
         Ok(())
     }
@@ -135,7 +136,9 @@ impl Prober {
     /// # Errors
     /// See [`Self::udp`].
     pub fn tcp(&self) -> Result<Log> {
-        self.undisturbed(|| tcp::round(&self.netns, &self.clients, server_for, PATIENCE * 2, TRIES))
+        self.retry_on_disturbance(|| {
+            tcp::round(&self.netns, &self.clients, server_for, REPLY_TIMEOUT * 2, TRIES)
+        })
     }
 
     /// Makes every client send UDP queries continuously until [`Watch::stop`] is called. The clients' queries are
@@ -157,7 +160,7 @@ impl Prober {
                     // If this thread was delayed, it must not send all the missed queries in one burst.
                     next = next.max(Instant::now().checked_sub(every / 4).unwrap_or(next));
                     while next <= Instant::now() {
-                        fleet.ask(client);
+                        fleet.send_query(client);
                         client = (client + 1) % count;
                         next += pause;
                     }
@@ -165,7 +168,9 @@ impl Prober {
                 }
                 // On a busy machine, the last replies may be slow to arrive.
                 let last = Instant::now().checked_sub(every).unwrap_or(next);
-                fleet.listen_until_served(Instant::now() + PATIENCE * 2, |log| log.answered_since(last))?;
+                fleet.listen_until_served(Instant::now() + REPLY_TIMEOUT * 2, |log| {
+                    log.answered_since(last)
+                })?;
                 fleet.listen_until(Instant::now() + LINGER)?;
                 Ok(fleet.into_log())
             })
@@ -173,9 +178,9 @@ impl Prober {
         Ok(Watch { stop, thread: Some(thread), started: Instant::now() })
     }
 
-    fn fleet(&self) -> Result<Fleet> {
+    fn fleet(&self) -> Result<UdpClients> {
         raise_file_limit(self.clients.len() as u64 + 256)?;
-        Fleet::open(&self.clients, server_for)
+        UdpClients::open(&self.clients, server_for)
     }
 }
 
@@ -214,7 +219,7 @@ impl Drop for Watch {
     /// A test that fails early never checks its watch. Checking here records any duplicate, which prevents a retry.
     fn drop(&mut self) {
         if let Ok(log) = self.join() {
-            let _ = log.ensure_never_twice("before the test ended");
+            let _ = log.ensure_no_duplicates("before the test ended");
         }
     }
 }

@@ -10,16 +10,16 @@ use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 
-use super::log::{Answer, ClientLog, Log, QueryLog};
-use super::message::{Question, Reader};
+use super::log::{ClientLog, Log, QueryLog, Reply};
+use super::message::{QueryTemplate, ReplyParser};
 use crate::netns::Netns;
 
 /// Number of concurrent connections. Knot's listen queue holds ten, and a client that finds it full is delayed by a
 /// second.
-const AT_ONCE: usize = 8;
+const CONCURRENCY: usize = 8;
 
 /// Time limit for a round. Clients that have not started by then remain unserved.
-const ROUND: Duration = Duration::from_secs(30);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends one query from every address, with up to `tries` attempts each.
 pub(super) fn round(
@@ -29,23 +29,23 @@ pub(super) fn round(
     patience: Duration,
     tries: usize,
 ) -> Result<Log> {
-    let question = Question::new()?;
+    let question = QueryTemplate::new()?;
     let started = Instant::now();
     let next = AtomicUsize::new(0);
     let logs = Mutex::new(Vec::with_capacity(clients.len()));
     let work = || -> Result<()> {
         netns.enter()?;
-        let mut reader = Reader::default();
+        let mut reader = ReplyParser::default();
         while let Some(client) = clients.get(next.fetch_add(1, Ordering::Relaxed)) {
             // If no server responds, the timeouts of hundreds of clients would add up to an hour.
-            let tries = if started.elapsed() < ROUND { tries } else { 0 };
-            let log = ask_client(*client, server(*client), &question, &mut reader, patience, tries);
+            let tries = if started.elapsed() < ROUND_TIMEOUT { tries } else { 0 };
+            let log = run_client(*client, server(*client), &question, &mut reader, patience, tries);
             logs.lock().push(log);
         }
         Ok(())
     };
     thread::scope(|scope| {
-        let workers: Vec<_> = (0..AT_ONCE).map(|_| scope.spawn(work)).collect();
+        let workers: Vec<_> = (0..CONCURRENCY).map(|_| scope.spawn(work)).collect();
         workers
             .into_iter()
             .try_for_each(|worker| worker.join().map_err(|_| anyhow::anyhow!("a TCP client panicked"))?)
@@ -55,11 +55,11 @@ pub(super) fn round(
     Ok(Log { clients, drops: String::new() })
 }
 
-fn ask_client(
+fn run_client(
     client: IpAddr,
     server: SocketAddr,
-    question: &Question,
-    reader: &mut Reader,
+    question: &QueryTemplate,
+    reader: &mut ReplyParser,
     patience: Duration,
     tries: usize,
 ) -> ClientLog {
@@ -67,16 +67,16 @@ fn ask_client(
     for _ in 0..tries {
         // The cast cannot truncate, because the number of attempts is far below 65,536.
         let id = log.queries.len() as u16;
-        let mut query = QueryLog { sent: Instant::now(), answers: Vec::new() };
-        match exchange(client, server, &question.numbered(id), patience) {
+        let mut query = QueryLog { sent: Instant::now(), replies: Vec::new() };
+        match exchange(client, server, &question.with_id(id), patience) {
             Ok(messages) => {
                 for message in messages {
                     match reader.read(&message) {
-                        Ok((answered, who)) if answered == id => {
-                            query.answers.push(Answer { at: Instant::now(), who })
+                        Ok((answered, host)) if answered == id => {
+                            query.replies.push(Reply { at: Instant::now(), host })
                         }
-                        Ok((answered, who)) => {
-                            log.errors.push(format!("{who} answered {answered} instead of {id}"))
+                        Ok((answered, host)) => {
+                            log.errors.push(format!("{host} answered {answered} instead of {id}"))
                         }
                         Err(error) => log.errors.push(format!("unreadable answer: {error:#}")),
                     }
@@ -84,7 +84,7 @@ fn ask_client(
             }
             Err(error) => log.errors.push(format!("{error:#}")),
         }
-        let served = !query.answers.is_empty();
+        let served = !query.replies.is_empty();
         log.queries.push(query);
         if served {
             break;

@@ -6,21 +6,21 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 
-use super::log::{Answer, ClientLog, Log, QueryLog};
-use super::message::{Question, Reader};
+use super::log::{ClientLog, Log, QueryLog, Reply};
+use super::message::{QueryTemplate, ReplyParser};
 
 /// The clients' sockets and their log. It must be created inside the clients' namespace.
 #[derive(Debug)]
-pub(super) struct Fleet {
+pub(super) struct UdpClients {
     sockets: Vec<UdpSocket>,
     servers: Vec<SocketAddr>,
     epoll: Epoll,
-    question: Question,
-    reader: Reader,
+    question: QueryTemplate,
+    reader: ReplyParser,
     log: Log,
 }
 
-impl Fleet {
+impl UdpClients {
     /// Opens a socket for each client address. The sockets are unconnected, so that a reply from the wrong address is
     /// received instead of being dropped by the kernel.
     pub fn open(clients: &[IpAddr], server: impl Fn(IpAddr) -> SocketAddr) -> Result<Self> {
@@ -41,18 +41,18 @@ impl Fleet {
             sockets,
             servers: clients.iter().map(|client| server(*client)).collect(),
             epoll,
-            question: Question::new()?,
-            reader: Reader::default(),
+            question: QueryTemplate::new()?,
+            reader: ReplyParser::default(),
             log: Log { clients: logs, drops: String::new() },
         })
     }
 
     /// Sends a client's next query. The query's index in the log is used as its DNS message ID.
-    pub fn ask(&mut self, client: usize) {
+    pub fn send_query(&mut self, client: usize) {
         let log = &mut self.log.clients[client];
         // The truncation is intentional: a client's IDs wrap around after 65,536 queries.
-        let message = self.question.numbered(log.queries.len() as u16);
-        log.queries.push(QueryLog { sent: Instant::now(), answers: Vec::new() });
+        let message = self.question.with_id(log.queries.len() as u16);
+        log.queries.push(QueryLog { sent: Instant::now(), replies: Vec::new() });
         if let Err(error) = self.sockets[client].send_to(&message, self.servers[client]) {
             log.errors.push(format!("could not send: {error}"));
         }
@@ -104,13 +104,13 @@ impl Fleet {
             match self.sockets[client].recv_from(&mut buffer) {
                 Ok((length, from)) if from == self.servers[client] => {
                     match self.reader.read(&buffer[..length]) {
-                        Ok((id, who)) => {
-                            let answer = Answer { at: Instant::now(), who };
-                            match newest_with(log.queries.len(), id) {
-                                Some(index) => log.queries[index].answers.push(answer),
+                        Ok((id, host)) => {
+                            let answer = Reply { at: Instant::now(), host };
+                            match latest_index_for_id(log.queries.len(), id) {
+                                Some(index) => log.queries[index].replies.push(answer),
                                 None => log
                                     .errors
-                                    .push(format!("{} answered a query never asked: {id}", answer.who)),
+                                    .push(format!("{} answered a query never asked: {id}", answer.host)),
                             }
                         }
                         Err(error) => log.errors.push(format!("unreadable answer: {error:#}")),
@@ -131,7 +131,7 @@ impl Fleet {
 }
 
 /// Returns the index of the most recent of `count` queries that was sent with the given 16-bit ID.
-fn newest_with(count: usize, id: u16) -> Option<usize> {
+fn latest_index_for_id(count: usize, id: u16) -> Option<usize> {
     let last = count.checked_sub(1)?;
     let back = (last as u16).wrapping_sub(id);
     last.checked_sub(usize::from(back))
@@ -139,15 +139,15 @@ fn newest_with(count: usize, id: u16) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use super::newest_with;
+    use super::latest_index_for_id;
 
     #[test]
     fn matches_ids_to_queries_after_wraparound() {
-        assert_eq!(newest_with(0, 0), None);
-        assert_eq!(newest_with(3, 2), Some(2));
-        assert_eq!(newest_with(3, 0), Some(0));
-        assert_eq!(newest_with(3, 5), None);
-        assert_eq!(newest_with(65_538, 1), Some(65_537));
-        assert_eq!(newest_with(65_538, 65_535), Some(65_535));
+        assert_eq!(latest_index_for_id(0, 0), None);
+        assert_eq!(latest_index_for_id(3, 2), Some(2));
+        assert_eq!(latest_index_for_id(3, 0), Some(0));
+        assert_eq!(latest_index_for_id(3, 5), None);
+        assert_eq!(latest_index_for_id(65_538, 1), Some(65_537));
+        assert_eq!(latest_index_for_id(65_538, 65_535), Some(65_535));
     }
 }

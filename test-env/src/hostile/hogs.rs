@@ -20,11 +20,11 @@ const KINDS: &[&str] = &[
 
 /// CPU-bound processes of each kind. They are terminated on drop.
 #[derive(Debug)]
-pub struct Hogs {
+pub struct CpuHogs {
     _hogs: Vec<Process>,
 }
 
-impl Hogs {
+impl CpuHogs {
     /// Starts one process of each kind per CPU.
     ///
     /// # Errors

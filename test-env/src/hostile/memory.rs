@@ -23,22 +23,22 @@ const FILE: u64 = 1 << 30;
 /// The command-line option that makes the current executable call [`write_memory`].
 const WRITE_MEMORY: &str = "--write-memory";
 /// Number of bytes that each writer process writes. Together, the writers exceed the machine's memory.
-const WRITTEN_BY_EACH: u64 = 128 << 20;
+const BYTES_PER_WRITER: u64 = 128 << 20;
 /// Timeout for the machine to start swapping. An emulated machine takes a long time to write that much memory.
-const SWAPS_WITHIN: Duration = Duration::from_secs(300);
+const SWAP_TIMEOUT: Duration = Duration::from_secs(300);
 /// The kernel's page size in bytes.
 const PAGE: u64 = 4096;
 
 /// A cgroup under memory pressure. Dropping it terminates the memory hogs, moves the agents out and removes the cgroup.
 #[derive(Debug)]
-pub struct Pressure {
-    eaters: Vec<Process>,
+pub struct MemoryPressure {
+    hogs: Vec<Process>,
     group: PathBuf,
     /// Human-readable description of the memory pressure.
-    pub what: String,
+    pub description: String,
 }
 
-impl Pressure {
+impl MemoryPressure {
     /// Puts all agents of a lab under memory pressure.
     ///
     /// # Errors
@@ -52,7 +52,7 @@ impl Pressure {
         }
         fs::create_dir(&group).with_context(|| format!("no memory cgroup at {}", group.display()))?;
         let swap = has_swap()?;
-        let mut pressure = Self { eaters: Vec::new(), group, what: String::new() };
+        let mut pressure = Self { hogs: Vec::new(), group, description: String::new() };
         let limit = if v1.is_dir() { "memory.limit_in_bytes" } else { "memory.max" };
         pressure.write(limit, LIMIT)?;
         if v1.is_dir() {
@@ -75,9 +75,9 @@ impl Pressure {
             let join = format!("echo $$ > {}/cgroup.procs", pressure.group.display());
             command.args(["-c", &format!("{join} && {script}")]);
             let log = lab.dir().join("eaters.log");
-            pressure.eaters.push(Process::start(command, "an eater of memory", &log, false)?);
+            pressure.hogs.push(Process::start(command, "an eater of memory", &log, false)?);
         }
-        pressure.what = format!(
+        pressure.description = format!(
             "{} MiB of memory for all agents, a reader of a file of {} MiB and a writer of {} MiB of its own; {}",
             LIMIT >> 20,
             FILE >> 20,
@@ -97,9 +97,9 @@ impl Pressure {
     }
 }
 
-impl Drop for Pressure {
+impl Drop for MemoryPressure {
     fn drop(&mut self) {
-        self.eaters.clear();
+        self.hogs.clear();
         let root = self.group.parent().unwrap_or(&self.group);
         let left = fs::read_to_string(self.group.join("cgroup.procs")).unwrap_or_default();
         for pid in left.lines() {
@@ -129,7 +129,7 @@ pub fn write_memory(bytes: usize) -> ! {
 pub struct Swapping {
     _writers: Vec<Process>,
     written: u64,
-    before: Swapped,
+    before: SwapCounters,
 }
 
 impl Swapping {
@@ -142,9 +142,9 @@ impl Swapping {
         let (memory, swap) = (meminfo("MemTotal")?, meminfo("SwapFree")?);
         let wanted = memory + memory / 2;
         ensure!(swap >= memory, "{} MiB of swap for {} MiB of memory", swap >> 20, memory >> 20);
-        let before = Swapped::now()?;
+        let before = SwapCounters::now()?;
         let program = std::env::current_exe().context("no program to write memory")?;
-        let writers = (0..wanted / WRITTEN_BY_EACH).map(|_| {
+        let writers = (0..wanted / BYTES_PER_WRITER).map(|_| {
             let mut command = Command::new("sh");
             // Make these processes the OOM killer's first choice in case swap runs out too, and give them a normal
             // priority regardless of the caller's.
@@ -152,13 +152,13 @@ impl Swapping {
             command.args(["-c", script]).arg(&program).args([
                 "hostile",
                 WRITE_MEMORY,
-                &WRITTEN_BY_EACH.to_string(),
+                &BYTES_PER_WRITER.to_string(),
             ]);
             Process::start(command, "a writer of memory", &lab.dir().join("writers.log"), false)
         });
         let swapping = Self { _writers: writers.collect::<Result<_>>()?, written: wanted, before };
-        lab.wait_until("the machine swaps", SWAPS_WITHIN, || {
-            Ok((Swapped::now()?.out - swapping.before.out) * PAGE >= memory / 8)
+        lab.wait_until("the machine swaps", SWAP_TIMEOUT, || {
+            Ok((SwapCounters::now()?.out - swapping.before.out) * PAGE >= memory / 8)
         })?;
         Ok(swapping)
     }
@@ -167,15 +167,15 @@ impl Swapping {
     ///
     /// # Errors
     /// Returns an error if the kernel does not report swap activity or an agent is not running.
-    pub fn so_far(&self, lab: &Lab) -> Result<SoFar> {
-        let now = Swapped::now()?;
+    pub fn stats(&self, lab: &Lab) -> Result<SwapStats> {
+        let now = SwapCounters::now()?;
         let mut agents = Vec::new();
         for host in lab.hosts() {
-            agents.push(Residence::of(
+            agents.push(ProcessMemory::for_pid(
                 host.agent_pid().with_context(|| format!("{} has no agent", host.name()))?,
             )?);
         }
-        Ok(SoFar {
+        Ok(SwapStats {
             written: self.written,
             memory: meminfo("MemTotal")?,
             out: (now.out - self.before.out) * PAGE,
@@ -188,7 +188,7 @@ impl Swapping {
 
 /// Swap statistics of the machine, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub struct SoFar {
+pub struct SwapStats {
     written: u64,
     memory: u64,
     out: u64,
@@ -198,7 +198,7 @@ pub struct SoFar {
     pub agents_out: u64,
 }
 
-impl fmt::Display for SoFar {
+impl fmt::Display for SwapStats {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             out,
@@ -216,13 +216,13 @@ impl fmt::Display for SoFar {
 
 /// Locked and swapped memory of a process, in bytes.
 #[derive(Debug)]
-struct Residence {
+struct ProcessMemory {
     locked: u64,
     out: u64,
 }
 
-impl Residence {
-    fn of(pid: Pid) -> Result<Self> {
+impl ProcessMemory {
+    fn for_pid(pid: Pid) -> Result<Self> {
         let path = format!("/proc/{pid}/status");
         let text = fs::read_to_string(&path).with_context(|| format!("no {path}"))?;
         let bytes = |name| Ok::<u64, anyhow::Error>(number_after(&text, name)? << 10);
@@ -232,12 +232,12 @@ impl Residence {
 
 /// Number of pages that the kernel has swapped out and in since boot.
 #[derive(Debug)]
-struct Swapped {
+struct SwapCounters {
     out: u64,
     back: u64,
 }
 
-impl Swapped {
+impl SwapCounters {
     fn now() -> Result<Self> {
         let text = fs::read_to_string("/proc/vmstat").context("no /proc/vmstat")?;
         let count = |name| number_after(&text, name);

@@ -6,7 +6,7 @@ mod memory;
 mod rules;
 mod stalled;
 
-pub use hogs::Hogs;
-pub use memory::{Pressure, Swapping, write_memory};
-pub use rules::{ForeignRules, Rounds};
+pub use hogs::CpuHogs;
+pub use memory::{MemoryPressure, Swapping, write_memory};
+pub use rules::{ForeignRules, ReloadStats};
 pub use stalled::{LogPipe, Supervisor};

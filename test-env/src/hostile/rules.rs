@@ -13,17 +13,17 @@ use crate::lab::Lab;
 use crate::netns::Netns;
 
 /// Interval between two loads of the table.
-const EVERY: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Results of the loads and listings.
 #[derive(Clone, Debug, Default)]
-pub struct Rounds {
+pub struct ReloadStats {
     /// Number of times that the table was loaded and listed.
     pub done: usize,
     /// Number of rounds in which the load or the listing failed.
     pub failed: usize,
     /// Error message of the first failure.
-    pub why: Option<String>,
+    pub first_error: Option<String>,
     /// Duration of the slowest load.
     pub slowest_load: Duration,
     /// Duration of the slowest `nft list ruleset`.
@@ -34,7 +34,7 @@ pub struct Rounds {
 #[derive(Debug)]
 pub struct ForeignRules {
     stop: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<Rounds>>,
+    threads: Vec<JoinHandle<ReloadStats>>,
 }
 
 impl ForeignRules {
@@ -55,14 +55,14 @@ impl ForeignRules {
     ///
     /// # Errors
     /// Returns an error if a thread panicked.
-    pub fn stop(mut self) -> Result<Rounds> {
+    pub fn stop(mut self) -> Result<ReloadStats> {
         self.stop.store(true, Ordering::Relaxed);
-        let mut all = Rounds::default();
+        let mut all = ReloadStats::default();
         for thread in std::mem::take(&mut self.threads) {
             let one = thread.join().map_err(|_| anyhow!("a thread that loads foreign rules panicked"))?;
             all.done += one.done;
             all.failed += one.failed;
-            all.why = all.why.or(one.why);
+            all.first_error = all.first_error.or(one.first_error);
             all.slowest_load = all.slowest_load.max(one.slowest_load);
             all.slowest_list = all.slowest_list.max(one.slowest_list);
         }
@@ -89,11 +89,11 @@ fn table(addresses: u32) -> String {
     )
 }
 
-fn repeat(netns: &Netns, text: &str, stop: &AtomicBool) -> Rounds {
-    let mut rounds = Rounds::default();
+fn repeat(netns: &Netns, text: &str, stop: &AtomicBool) -> ReloadStats {
+    let mut rounds = ReloadStats::default();
     while !stop.load(Ordering::Relaxed) {
         let began = Instant::now();
-        let loaded = command::finish_with_input(netns.command("nft").args(["-f", "-"]), text).map(drop);
+        let loaded = command::run_with_input(netns.command("nft").args(["-f", "-"]), text).map(drop);
         rounds.slowest_load = rounds.slowest_load.max(began.elapsed());
         let began_to_list = Instant::now();
         // Time out a listing that does not finish.
@@ -102,9 +102,9 @@ fn repeat(netns: &Netns, text: &str, stop: &AtomicBool) -> Rounds {
         rounds.done += 1;
         if let Err(error) = loaded.and(listed) {
             rounds.failed += 1;
-            rounds.why.get_or_insert_with(|| first_line(&error));
+            rounds.first_error.get_or_insert_with(|| first_line(&error));
         }
-        while began.elapsed() < EVERY && !stop.load(Ordering::Relaxed) {
+        while began.elapsed() < RELOAD_INTERVAL && !stop.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(20));
         }
     }

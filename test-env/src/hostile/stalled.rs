@@ -16,16 +16,16 @@ use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 /// Interval at which a reader checks whether it should stall or exit.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Default)]
-struct Wishes {
+struct ControlFlags {
     stall: AtomicBool,
     end: AtomicBool,
 }
 
-impl Wishes {
-    fn are(&self, wish: &AtomicBool) -> bool {
+impl ControlFlags {
+    fn is_set(&self, wish: &AtomicBool) -> bool {
         wish.load(Ordering::Relaxed)
     }
 }
@@ -35,7 +35,7 @@ impl Wishes {
 #[derive(Debug)]
 pub struct LogPipe {
     write: OwnedFd,
-    wishes: Arc<Wishes>,
+    flags: Arc<ControlFlags>,
 }
 
 impl LogPipe {
@@ -43,18 +43,18 @@ impl LogPipe {
     ///
     /// # Errors
     /// Returns an error if the pipe cannot be created or the file cannot be opened.
-    pub fn lay(log: &Path) -> Result<Self> {
+    pub fn open(log: &Path) -> Result<Self> {
         let mut log = OpenOptions::new().create(true).append(true).open(log)?;
         let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
-        let wishes = Arc::new(Wishes::default());
+        let flags = Arc::new(ControlFlags::default());
         spawn({
-            let wishes = Arc::clone(&wishes);
+            let flags = Arc::clone(&flags);
             move || {
                 let mut read = File::from(read);
                 let mut buffer = [0; 4096];
-                while !wishes.are(&wishes.end) {
-                    if wishes.are(&wishes.stall) || !readable(&read) {
-                        sleep(LOOK);
+                while !flags.is_set(&flags.end) {
+                    if flags.is_set(&flags.stall) || !readable(&read) {
+                        sleep(POLL_INTERVAL);
                         continue;
                     }
                     let Ok(length @ 1..) = read.read(&mut buffer) else { return };
@@ -63,14 +63,14 @@ impl LogPipe {
                 }
             }
         });
-        Ok(Self { write, wishes })
+        Ok(Self { write, flags })
     }
 
     /// Returns the write end of the pipe, for the agent to use.
     ///
     /// # Errors
     /// Returns an error if there are too many open files.
-    pub fn end(&self) -> Result<OwnedFd> {
+    pub fn write_end(&self) -> Result<OwnedFd> {
         Ok(self.write.try_clone()?)
     }
 
@@ -79,9 +79,9 @@ impl LogPipe {
     /// # Errors
     /// Returns an error if the pipe cannot be reopened.
     pub fn stall(&self) -> Result<()> {
-        self.wishes.stall.store(true, Ordering::Relaxed);
+        self.flags.stall.store(true, Ordering::Relaxed);
         // Wait for the reader to finish its last read.
-        sleep(LOOK * 5);
+        sleep(POLL_INTERVAL * 5);
         // Reopen the pipe, so that the agent's descriptor stays in blocking mode.
         let mut filler = OpenOptions::new()
             .write(true)
@@ -95,13 +95,13 @@ impl LogPipe {
 
     /// Resumes reading.
     pub fn resume(&self) {
-        self.wishes.stall.store(false, Ordering::Relaxed);
+        self.flags.stall.store(false, Ordering::Relaxed);
     }
 }
 
 impl Drop for LogPipe {
     fn drop(&mut self) {
-        self.wishes.end.store(true, Ordering::Relaxed);
+        self.flags.end.store(true, Ordering::Relaxed);
     }
 }
 
@@ -115,7 +115,7 @@ fn readable(file: &File) -> bool {
 pub struct Supervisor {
     path: PathBuf,
     heard: Arc<AtomicUsize>,
-    wishes: Arc<Wishes>,
+    flags: Arc<ControlFlags>,
 }
 
 impl Supervisor {
@@ -125,22 +125,22 @@ impl Supervisor {
     /// Returns an error if the path already exists.
     pub fn listen(path: &Path) -> Result<Self> {
         let socket = UnixDatagram::bind(path).with_context(|| format!("no socket at {}", path.display()))?;
-        socket.set_read_timeout(Some(LOOK))?;
-        let (heard, wishes) = (Arc::new(AtomicUsize::new(0)), Arc::new(Wishes::default()));
+        socket.set_read_timeout(Some(POLL_INTERVAL))?;
+        let (heard, flags) = (Arc::new(AtomicUsize::new(0)), Arc::new(ControlFlags::default()));
         spawn({
-            let (heard, wishes) = (Arc::clone(&heard), Arc::clone(&wishes));
+            let (heard, flags) = (Arc::clone(&heard), Arc::clone(&flags));
             move || {
                 let mut buffer = [0; 4096];
-                while !wishes.are(&wishes.end) {
-                    if wishes.are(&wishes.stall) {
-                        sleep(LOOK);
+                while !flags.is_set(&flags.end) {
+                    if flags.is_set(&flags.stall) {
+                        sleep(POLL_INTERVAL);
                     } else if socket.recv(&mut buffer).is_ok() {
                         heard.fetch_add(1, Ordering::Relaxed);
                     }
                 }
             }
         });
-        Ok(Self { path: path.to_owned(), heard, wishes })
+        Ok(Self { path: path.to_owned(), heard, flags })
     }
 
     /// Returns the environment variable that points an agent to the socket.
@@ -151,24 +151,24 @@ impl Supervisor {
 
     /// Returns the number of messages received.
     #[must_use]
-    pub fn heard(&self) -> usize {
+    pub fn received(&self) -> usize {
         self.heard.load(Ordering::Relaxed)
     }
 
     /// Stops reading, so that the socket's queue fills up.
     pub fn stall(&self) {
-        self.wishes.stall.store(true, Ordering::Relaxed);
+        self.flags.stall.store(true, Ordering::Relaxed);
     }
 
     /// Resumes reading.
     pub fn resume(&self) {
-        self.wishes.stall.store(false, Ordering::Relaxed);
+        self.flags.stall.store(false, Ordering::Relaxed);
     }
 }
 
 impl Drop for Supervisor {
     fn drop(&mut self) {
-        self.wishes.end.store(true, Ordering::Relaxed);
+        self.flags.end.store(true, Ordering::Relaxed);
     }
 }
 
@@ -180,8 +180,8 @@ mod tests {
     #[test]
     fn stalled_pipe_blocks_writes_until_resumed() -> Result<()> {
         let log = std::env::temp_dir().join(format!("onemac-pipe-{}", std::process::id()));
-        let pipe = LogPipe::lay(&log)?;
-        let mut end = File::from(pipe.end()?);
+        let pipe = LogPipe::open(&log)?;
+        let mut end = File::from(pipe.write_end()?);
         end.write_all(b"before\n")?;
         let logged = |text: &str| Ok(std::fs::read_to_string(&log)?.contains(text));
         poll_until(Duration::from_secs(10), || logged("before"))?;

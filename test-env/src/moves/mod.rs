@@ -11,11 +11,11 @@ mod operator;
 use std::fmt;
 
 pub use model::{Model, Script};
-pub use operator::{Done, Operator};
+pub use operator::{CompletedOperation, Operator};
 
 /// An operation performed by the operator. Hosts are identified by number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Move {
+pub enum Operation {
     /// Runs `onemac drain --host`, so that the host gets no new connections.
     Drain(u8),
     /// Runs `onemac resume --host`.
@@ -53,23 +53,23 @@ pub enum Change {
 /// The kind of an operation, without its arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// See [`Move::Drain`].
+    /// See [`Operation::Drain`].
     Drain,
-    /// See [`Move::Resume`].
+    /// See [`Operation::Resume`].
     Resume,
-    /// See [`Move::Weight`].
+    /// See [`Operation::Weight`].
     Weight,
-    /// See [`Move::Leave`].
+    /// See [`Operation::Leave`].
     Leave,
-    /// See [`Move::Join`].
+    /// See [`Operation::Join`].
     Join,
-    /// See [`Move::Reload`].
+    /// See [`Operation::Reload`].
     Reload,
-    /// See [`Move::Restart`].
+    /// See [`Operation::Restart`].
     Restart,
-    /// See [`Move::Upgrade`].
+    /// See [`Operation::Upgrade`].
     Upgrade,
-    /// See [`Move::Crash`].
+    /// See [`Operation::Crash`].
     Crash,
 }
 
@@ -94,7 +94,7 @@ impl Kind {
     }
 }
 
-impl Move {
+impl Operation {
     /// Returns the kind of this operation.
     #[must_use]
     pub fn kind(self) -> Kind {
@@ -128,7 +128,7 @@ impl fmt::Display for Kind {
     }
 }
 
-impl fmt::Display for Move {
+impl fmt::Display for Operation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = self.kind();
         match self {

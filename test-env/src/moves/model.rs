@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use onemac_testkit::Dice;
+use onemac_testkit::Rng;
 
-use super::{Change, Kind, Move};
+use super::{Change, Kind, Operation};
 
 /// The part of a cluster's state that determines which operations are valid next.
 #[derive(Clone, Debug)]
@@ -22,17 +22,17 @@ struct Member {
     /// Weight in the configuration.
     weight: u32,
     /// Weight set by the last `onemac weight` command.
-    said: Option<u32>,
+    weight_override: Option<u32>,
 }
 
 impl Member {
     /// Returns `false` when in doubt, because the model does not know whether a weight or drain set on the command line
     /// survives reloads and restarts.
     fn may_serve(self) -> bool {
-        self.is_living() && !self.drained && self.weight > 0 && self.said != Some(0)
+        self.is_running() && !self.drained && self.weight > 0 && self.weight_override != Some(0)
     }
 
-    fn is_living(self) -> bool {
+    fn is_running(self) -> bool {
         self.defined && !self.away
     }
 }
@@ -44,7 +44,7 @@ impl Model {
     /// Creates a model with the given number of hosts, each with weight 1 and a running agent.
     #[must_use]
     pub fn new(hosts: u8) -> Self {
-        let member = Member { defined: true, away: false, drained: false, weight: 1, said: None };
+        let member = Member { defined: true, away: false, drained: false, weight: 1, weight_override: None };
         Self { hosts: vec![member; hosts.into()], more_vips: false }
     }
 
@@ -64,8 +64,8 @@ impl Model {
 
     /// Returns the hosts that have a running agent.
     #[must_use]
-    pub fn living(&self) -> Vec<u8> {
-        self.numbers(Member::is_living)
+    pub fn running_hosts(&self) -> Vec<u8> {
+        self.numbers(Member::is_running)
     }
 
     /// Returns the expected weight of a host, or `None` if the weight set on the command line differs from the
@@ -73,12 +73,12 @@ impl Model {
     #[must_use]
     pub fn weight(&self, host: u8) -> Option<u32> {
         let host = self.host(host);
-        host.said.is_none_or(|said| said == host.weight).then_some(host.weight)
+        host.weight_override.is_none_or(|said| said == host.weight).then_some(host.weight)
     }
 
     /// Returns the hosts that are in the configuration.
     #[must_use]
-    pub fn defined(&self) -> Vec<u8> {
+    pub fn configured_hosts(&self) -> Vec<u8> {
         self.numbers(|member| member.defined)
     }
 
@@ -88,61 +88,71 @@ impl Model {
 
     /// Returns whether an operation is valid, has an effect, and leaves at least one eligible host.
     #[must_use]
-    pub fn allows(&self, one: Move) -> bool {
+    pub fn allows(&self, one: Operation) -> bool {
         let possible = match one {
-            Move::Drain(host) => self.host(host).is_living() && !self.host(host).drained,
-            Move::Resume(host) => self.host(host).is_living() && self.host(host).drained,
-            Move::Weight(host, weight) => {
+            Operation::Drain(host) => self.host(host).is_running() && !self.host(host).drained,
+            Operation::Resume(host) => self.host(host).is_running() && self.host(host).drained,
+            Operation::Weight(host, weight) => {
                 let host = self.host(host);
-                host.is_living() && host.said.unwrap_or(host.weight) != weight
+                host.is_running() && host.weight_override.unwrap_or(host.weight) != weight
             }
-            Move::Reload(Change::Weight(host, weight)) => {
-                self.host(host).is_living() && self.host(host).weight != weight
+            Operation::Reload(Change::Weight(host, weight)) => {
+                self.host(host).is_running() && self.host(host).weight != weight
             }
             // Keep at least half of the hosts, so that slices always have a host to move to.
-            Move::Leave(host) => {
-                self.host(host).is_living() && 2 * (self.living().len() - 1) >= self.hosts.len()
+            Operation::Leave(host) => {
+                self.host(host).is_running() && 2 * (self.running_hosts().len() - 1) >= self.hosts.len()
             }
-            Move::Join(host) | Move::Reload(Change::Remove(host)) => {
+            Operation::Join(host) | Operation::Reload(Change::Remove(host)) => {
                 self.host(host).defined && self.host(host).away
             }
-            Move::Reload(Change::Add(host)) => !self.host(host).defined,
-            Move::Reload(Change::MoreVips(more)) => more != self.more_vips,
-            Move::Restart(host) | Move::Upgrade(host) | Move::Crash(host) => self.host(host).is_living(),
+            Operation::Reload(Change::Add(host)) => !self.host(host).defined,
+            Operation::Reload(Change::MoreVips(more)) => more != self.more_vips,
+            Operation::Restart(host) | Operation::Upgrade(host) | Operation::Crash(host) => {
+                self.host(host).is_running()
+            }
         };
         let mut after = self.clone();
-        after.make(one);
+        after.apply(one);
         possible && !after.may_serve().is_empty()
     }
 
     /// Applies an operation to the model.
-    pub fn make(&mut self, one: Move) {
+    pub fn apply(&mut self, one: Operation) {
         match one {
-            Move::Drain(host) => self.host_mut(host).drained = true,
-            Move::Resume(host) => self.host_mut(host).drained = false,
-            Move::Weight(host, weight) => self.host_mut(host).said = Some(weight),
-            Move::Reload(Change::Weight(host, weight)) => self.host_mut(host).weight = weight,
-            Move::Leave(host) => self.host_mut(host).away = true,
+            Operation::Drain(host) => self.host_mut(host).drained = true,
+            Operation::Resume(host) => self.host_mut(host).drained = false,
+            Operation::Weight(host, weight) => self.host_mut(host).weight_override = Some(weight),
+            Operation::Reload(Change::Weight(host, weight)) => self.host_mut(host).weight = weight,
+            Operation::Leave(host) => self.host_mut(host).away = true,
             // The operator makes sure that a joining host is eligible to serve.
-            Move::Join(host) => {
+            Operation::Join(host) => {
                 let member = self.host_mut(host);
                 (member.away, member.drained) = (false, false);
             }
-            Move::Reload(Change::Remove(host)) => self.host_mut(host).defined = false,
-            Move::Reload(Change::Add(host)) => self.host_mut(host).defined = true,
-            Move::Reload(Change::MoreVips(more)) => self.more_vips = more,
-            Move::Restart(_) | Move::Upgrade(_) | Move::Crash(_) => {}
+            Operation::Reload(Change::Remove(host)) => self.host_mut(host).defined = false,
+            Operation::Reload(Change::Add(host)) => self.host_mut(host).defined = true,
+            Operation::Reload(Change::MoreVips(more)) => self.more_vips = more,
+            Operation::Restart(_) | Operation::Upgrade(_) | Operation::Crash(_) => {}
         }
     }
 
-    fn possible(&self) -> Vec<Move> {
-        let mut moves = vec![Move::Reload(Change::MoreVips(!self.more_vips))];
+    fn possible(&self) -> Vec<Operation> {
+        let mut moves = vec![Operation::Reload(Change::MoreVips(!self.more_vips))];
         for host in (1..).take(self.hosts.len()) {
-            moves.extend([Move::Drain(host), Move::Resume(host), Move::Leave(host), Move::Join(host)]);
-            moves.extend([Move::Restart(host), Move::Upgrade(host), Move::Crash(host)]);
-            moves.extend([Move::Reload(Change::Remove(host)), Move::Reload(Change::Add(host))]);
+            moves.extend([
+                Operation::Drain(host),
+                Operation::Resume(host),
+                Operation::Leave(host),
+                Operation::Join(host),
+            ]);
+            moves.extend([Operation::Restart(host), Operation::Upgrade(host), Operation::Crash(host)]);
+            moves.extend([Operation::Reload(Change::Remove(host)), Operation::Reload(Change::Add(host))]);
             for weight in WEIGHTS {
-                moves.extend([Move::Weight(host, weight), Move::Reload(Change::Weight(host, weight))]);
+                moves.extend([
+                    Operation::Weight(host, weight),
+                    Operation::Reload(Change::Weight(host, weight)),
+                ]);
             }
         }
         moves.retain(|one| self.allows(*one));
@@ -156,7 +166,7 @@ pub struct Script {
     /// Seed that reproduces the script.
     pub seed: u64,
     /// The operations, in order.
-    pub moves: Vec<Move>,
+    pub moves: Vec<Operation>,
 }
 
 impl Script {
@@ -164,14 +174,14 @@ impl Script {
     /// kinds occur equally often.
     #[must_use]
     pub fn random(seed: u64, hosts: u8, count: usize, kinds: &[Kind]) -> Self {
-        let mut dice = Dice::new(seed);
+        let mut rng = Rng::new(seed);
         let mut model = Model::new(hosts);
         let mut made: BTreeMap<Kind, usize> = BTreeMap::new();
         let mut moves = Vec::new();
         while moves.len() < count {
             let mut possible = model.possible();
             possible.retain(|one| kinds.contains(&one.kind()));
-            let times = |one: &Move| made.get(&one.kind()).copied().unwrap_or(0);
+            let times = |one: &Operation| made.get(&one.kind()).copied().unwrap_or(0);
             let least = possible.iter().map(times).min();
             let mut rarest: Vec<Kind> =
                 possible.iter().filter(|one| Some(times(one)) == least).map(|one| one.kind()).collect();
@@ -179,10 +189,10 @@ impl Script {
             rarest.sort_unstable();
             rarest.dedup();
             // Pick the kind first, because there are many more possible weight changes than crashes.
-            let Some(kind) = dice.pick(&rarest).copied() else { break };
+            let Some(kind) = rng.pick(&rarest).copied() else { break };
             possible.retain(|one| one.kind() == kind);
-            let Some(one) = dice.pick(&possible).copied() else { break };
-            model.make(one);
+            let Some(one) = rng.pick(&possible).copied() else { break };
+            model.apply(one);
             *made.entry(kind).or_default() += 1;
             moves.push(one);
         }
@@ -212,10 +222,13 @@ mod tests {
             let mut kinds = BTreeSet::new();
             for one in &script.moves {
                 assert!(model.allows(*one), "seed {seed}: {one} in\n{script}");
-                model.make(*one);
+                model.apply(*one);
                 kinds.insert(one.kind());
-                assert!(!model.may_serve().is_empty() && model.living().len() >= 2, "seed {seed}: {one}");
-                if let Move::Reload(change) = one {
+                assert!(
+                    !model.may_serve().is_empty() && model.running_hosts().len() >= 2,
+                    "seed {seed}: {one}"
+                );
+                if let Operation::Reload(change) = one {
                     reloads.insert(std::mem::discriminant(change));
                 }
             }
@@ -234,11 +247,16 @@ mod tests {
     #[test]
     fn rejects_removing_last_eligible_host() {
         let mut model = Model::new(2);
-        model.make(Move::Drain(1));
-        for one in [Move::Drain(2), Move::Weight(2, 0), Move::Reload(Change::Weight(2, 0)), Move::Leave(2)] {
+        model.apply(Operation::Drain(1));
+        for one in [
+            Operation::Drain(2),
+            Operation::Weight(2, 0),
+            Operation::Reload(Change::Weight(2, 0)),
+            Operation::Leave(2),
+        ] {
             assert!(!model.allows(one), "{one}");
         }
-        for one in [Move::Leave(1), Move::Resume(1), Move::Crash(2), Move::Weight(2, 3)] {
+        for one in [Operation::Leave(1), Operation::Resume(1), Operation::Crash(2), Operation::Weight(2, 3)] {
             assert!(model.allows(one), "{one}");
         }
     }
@@ -247,7 +265,10 @@ mod tests {
     fn generates_only_requested_and_valid_kinds() {
         let script = Script::random(1, 3, 10, &[Kind::Leave, Kind::Join]);
         assert_eq!(script.moves.len(), 10);
-        assert!(script.moves.iter().all(|one| matches!(one, Move::Leave(_) | Move::Join(_))), "{script}");
+        assert!(
+            script.moves.iter().all(|one| matches!(one, Operation::Leave(_) | Operation::Join(_))),
+            "{script}"
+        );
         // The only host of a cluster cannot leave.
         assert!(Script::random(1, 1, 10, &[Kind::Leave, Kind::Join]).moves.is_empty());
     }

@@ -8,38 +8,38 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use onemac_testkit::Dice;
+use onemac_testkit::Rng;
 use serde_json::Value;
 
-use super::{Change, Model, Move};
+use super::{Change, Model, Operation};
 use crate::agent::binary;
-use crate::definition::Definition;
+use crate::config::ClusterConfig;
 use crate::host::Host;
 use crate::lab::{Lab, owned_slices};
-use crate::tcp::Crowd;
+use crate::tcp::ConnectionPool;
 
 /// Timeout for an operation. It is generous because other work may be using both CPUs.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Addresses that [`Change::MoreVips`] adds.
 const MORE_VIPS: [&str; 2] = ["192.0.2.54", "2001:db8:0:1::54"];
 
 /// A completed operation.
 #[derive(Clone, Copy, Debug)]
-pub struct Done {
+pub struct CompletedOperation {
     /// The operation that was run.
-    pub what: Move,
+    pub operation: Operation,
     /// The host on which the command was run, for operations that can be issued from any host.
-    pub typed_at: u8,
+    pub issued_on: u8,
     /// Time at which the operation started.
     pub from: Instant,
     /// Time at which it had taken effect on all hosts.
     pub to: Instant,
 }
 
-impl Done {
+impl CompletedOperation {
     /// Returns how long the operation took to take effect on all hosts.
     #[must_use]
-    pub fn took(&self) -> Duration {
+    pub fn duration(&self) -> Duration {
         self.to - self.from
     }
 }
@@ -49,11 +49,11 @@ impl Done {
 pub struct Operator<'a> {
     lab: &'a Lab,
     model: Model,
-    dice: Dice,
-    definition: Definition,
+    rng: Rng,
+    config: ClusterConfig,
     vips: Vec<IpAddr>,
     /// Two binaries to switch between. Each host runs one of them.
-    programs: [PathBuf; 2],
+    binaries: [PathBuf; 2],
     /// For each host, the index of its current binary in `programs`.
     runs: Vec<usize>,
 }
@@ -69,18 +69,18 @@ impl<'a> Operator<'a> {
     pub fn prepare(lab: &'a Lab, seed: u64) -> Result<Self> {
         let first = binary()?;
         let next = std::env::var_os("ONEMAC_NEXT_BIN").map_or_else(|| first.clone(), PathBuf::from);
-        let programs = ["one", "two"].map(|name| lab.dir().join(format!("onemac-{name}")));
-        for (from, to) in [first, next].iter().zip(&programs) {
+        let binaries = ["one", "two"].map(|name| lab.dir().join(format!("onemac-{name}")));
+        for (from, to) in [first, next].iter().zip(&binaries) {
             fs::copy(from, to).with_context(|| format!("could not copy {}", from.display()))?;
         }
         for host in lab.hosts() {
-            host.install_program(&programs[0])?;
+            host.install_binary(&binaries[0])?;
         }
-        let definition = lab.definition().clone();
+        let config = lab.config().clone();
         let hosts = u8::try_from(lab.hosts().len())?;
-        let (model, dice) = (Model::new(hosts), Dice::new(seed));
-        let (vips, runs) = (definition.vips.clone(), vec![0; hosts.into()]);
-        Ok(Self { lab, model, dice, definition, vips, programs, runs })
+        let (model, rng) = (Model::new(hosts), Rng::new(seed));
+        let (vips, runs) = (config.vips.clone(), vec![0; hosts.into()]);
+        Ok(Self { lab, model, rng, config, vips, binaries, runs })
     }
 
     /// Returns the modelled cluster state, which determines the operations that are valid next.
@@ -94,68 +94,72 @@ impl<'a> Operator<'a> {
     ///
     /// # Errors
     /// Returns an error if the operation is not currently valid, the command fails, or the hosts do not apply it.
-    pub fn make(&mut self, what: Move, crowd: Option<&Crowd>) -> Result<Done> {
-        ensure!(self.model.allows(what), "{what} is not possible now");
+    pub fn perform(
+        &mut self,
+        operation: Operation,
+        crowd: Option<&ConnectionPool>,
+    ) -> Result<CompletedOperation> {
+        ensure!(self.model.allows(operation), "{operation} is not possible now");
         // The command can be run on any live host.
-        let living = self.model.living();
-        let typed_at = *self.dice.pick(&living).context("no host lives")?;
+        let living = self.model.running_hosts();
+        let issued_on = *self.rng.pick(&living).context("no host lives")?;
         let from = Instant::now();
-        let executed = match what {
-            Move::Restart(host) | Move::Upgrade(host) => Some((host, self.execution(host)?)),
+        let executed = match operation {
+            Operation::Restart(host) | Operation::Upgrade(host) => Some((host, self.execution(host)?)),
             _ => None,
         };
-        self.carry_out(what, typed_at, crowd)
+        self.execute(operation, issued_on, crowd)
             .and_then(|()| match executed {
                 Some((host, former)) => self.wait_executed(host, &former),
                 None => Ok(()),
             })
             .and_then(|()| {
-                self.model.make(what);
-                self.wait_followed(what)
+                self.model.apply(operation);
+                self.wait_applied(operation)
             })
-            .with_context(|| format!("{what}, typed at h{typed_at}"))?;
-        Ok(Done { what, typed_at, from, to: Instant::now() })
+            .with_context(|| format!("{operation}, typed at h{issued_on}"))?;
+        Ok(CompletedOperation { operation, issued_on, from, to: Instant::now() })
     }
 
-    fn carry_out(&mut self, what: Move, typed_at: u8, crowd: Option<&Crowd>) -> Result<()> {
+    fn execute(&mut self, what: Operation, typed_at: u8, crowd: Option<&ConnectionPool>) -> Result<()> {
         let host = |number: u8| self.lab.host(number.into());
         let asked = host(typed_at);
         match what {
-            Move::Drain(number) => type_in(asked, &["drain", "--host", &host(number).name()]),
-            Move::Resume(number) => type_in(asked, &["resume", "--host", &host(number).name()]),
-            Move::Weight(number, weight) => {
-                type_in(asked, &["weight", &host(number).name(), &weight.to_string()])
+            Operation::Drain(number) => run_command(asked, &["drain", "--host", &host(number).name()]),
+            Operation::Resume(number) => run_command(asked, &["resume", "--host", &host(number).name()]),
+            Operation::Weight(number, weight) => {
+                run_command(asked, &["weight", &host(number).name(), &weight.to_string()])
             }
-            Move::Leave(number) => self.leave(number, crowd),
-            Move::Join(number) => self.join(number),
-            Move::Reload(change) => {
+            Operation::Leave(number) => self.leave(number, crowd),
+            Operation::Join(number) => self.join(number),
+            Operation::Reload(change) => {
                 self.change(change);
                 self.reload()
             }
-            Move::Restart(number) => type_in(host(number), &["restart"]),
-            Move::Upgrade(number) => {
+            Operation::Restart(number) => run_command(host(number), &["restart"]),
+            Operation::Upgrade(number) => {
                 let runs = &mut self.runs[usize::from(number) - 1];
                 *runs = 1 - *runs;
-                let program = &self.programs[*runs];
-                host(number).install_program(program)?;
-                type_in(host(number), &["restart"])
+                let program = &self.binaries[*runs];
+                host(number).install_binary(program)?;
+                run_command(host(number), &["restart"])
             }
-            Move::Crash(number) => {
+            Operation::Crash(number) => {
                 host(number).kill_agent();
                 host(number).start_agent()
             }
         }
     }
 
-    fn leave(&self, number: u8, crowd: Option<&Crowd>) -> Result<()> {
+    fn leave(&self, number: u8, crowd: Option<&ConnectionPool>) -> Result<()> {
         let host = self.lab.host(number.into());
         let drain = ["drain", "--host", &host.name()];
-        type_in(host, &drain)?;
+        run_command(host, &drain)?;
         self.wait_agreed("the others have taken over", |status| owns_nothing(status, host))?;
         if let Some(crowd) = crowd {
-            crowd.renew(number)?;
+            crowd.reconnect_from_host(number)?;
         }
-        type_in(host, &[drain.as_slice(), &["--wait"]].concat())?;
+        run_command(host, &[drain.as_slice(), &["--wait"]].concat())?;
         let status = host.stop_agent()?;
         ensure!(status.success(), "the agent ended with {status}:\n{}", host.agent_log(20));
         Ok(())
@@ -163,14 +167,14 @@ impl<'a> Operator<'a> {
 
     fn join(&self, number: u8) -> Result<()> {
         let host = self.lab.host(number.into());
-        host.write_definition(&self.definition)?;
+        host.write_config(&self.config)?;
         host.start_agent()?;
-        self.lab.wait_until("the newcomer is heard", PATIENCE, || {
+        self.lab.wait_until("the newcomer is heard", TIMEOUT, || {
             Ok(matches!(host.status()?["state"].as_str(), Some("serving" | "draining")))
         })?;
         // Only the agent knows whether its drain has persisted across the restart.
         if host.status()?["state"] == "draining" {
-            type_in(host, &["resume", "--host", &host.name()])?;
+            run_command(host, &["resume", "--host", &host.name()])?;
         }
         Ok(())
     }
@@ -180,7 +184,7 @@ impl<'a> Operator<'a> {
         let name = |number: u8| format!("h{number}");
         match change {
             Change::Weight(number, weight) => {
-                for member in &mut self.definition.hosts {
+                for member in &mut self.config.hosts {
                     if member.name == name(number) {
                         member.weight = weight;
                     }
@@ -188,14 +192,12 @@ impl<'a> Operator<'a> {
             }
             Change::MoreVips(more) => {
                 let added = MORE_VIPS.iter().filter_map(|vip| vip.parse().ok()).filter(|_| more);
-                self.definition.vips = self.vips.iter().copied().chain(added).collect();
+                self.config.vips = self.vips.iter().copied().chain(added).collect();
             }
-            Change::Remove(number) => self.definition.hosts.retain(|member| member.name != name(number)),
+            Change::Remove(number) => self.config.hosts.retain(|member| member.name != name(number)),
             Change::Add(number) => {
-                let all = &self.lab.definition().hosts;
-                self.definition
-                    .hosts
-                    .extend(all.iter().filter(|member| member.name == name(number)).cloned());
+                let all = &self.lab.config().hosts;
+                self.config.hosts.extend(all.iter().filter(|member| member.name == name(number)).cloned());
             }
         }
     }
@@ -203,19 +205,19 @@ impl<'a> Operator<'a> {
     /// Writes the config file on all hosts first, and then reloads each of them.
     fn reload(&self) -> Result<()> {
         for host in self.lab.hosts() {
-            host.write_definition(&self.definition)?;
+            host.write_config(&self.config)?;
         }
-        let living = self.model.living();
-        living.iter().try_for_each(|number| type_in(self.lab.host((*number).into()), &["reload"]))
+        let living = self.model.running_hosts();
+        living.iter().try_for_each(|number| run_command(self.lab.host((*number).into()), &["reload"]))
     }
 
-    fn wait_followed(&self, what: Move) -> Result<()> {
+    fn wait_applied(&self, what: Operation) -> Result<()> {
         let lab = self.lab;
         let host = |number: u8| lab.host(number.into());
-        self.wait_agreed("the cluster agrees", |status| Ok(self.shows(status, what)))?;
-        if let Move::Reload(Change::MoreVips(more)) = what {
-            for number in self.model.living() {
-                lab.wait_until("the host has the addresses", PATIENCE, || {
+        self.wait_agreed("the cluster agrees", |status| Ok(self.matches_model(status, what)))?;
+        if let Operation::Reload(Change::MoreVips(more)) = what {
+            for number in self.model.running_hosts() {
+                lab.wait_until("the host has the addresses", TIMEOUT, || {
                     let shown = host(number).netns().run("ip", &["-o", "addr", "show", "dev", "onemac0"])?;
                     let has = |vip: &&str| shown.contains(&format!(" {vip}/"));
                     Ok(MORE_VIPS.iter().all(|vip| has(vip) == more))
@@ -235,7 +237,7 @@ impl<'a> Operator<'a> {
     /// Waits until the agent has re-executed itself from the currently installed binary.
     fn wait_executed(&self, number: u8, former: &str) -> Result<()> {
         let host = self.lab.host(number.into());
-        let program = host.program()?;
+        let program = host.binary_path()?;
         // Compare inodes rather than paths, because the agent has its own mounts and may see a different path.
         let file = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
         let executed = || {
@@ -249,13 +251,14 @@ impl<'a> Operator<'a> {
             );
             Ok(true)
         };
-        self.lab.wait_until("the agent executes its program", PATIENCE, executed).map(drop)
+        self.lab.wait_until("the agent executes its program", TIMEOUT, executed).map(drop)
     }
 
     /// Returns whether a status matches the model for every host.
-    fn shows(&self, status: &Value, what: Move) -> bool {
+    fn matches_model(&self, status: &Value, what: Operation) -> bool {
         let hosts: Vec<&Value> = status["hosts"].as_array().into_iter().flatten().collect();
-        let defined: Vec<String> = self.model.defined().iter().map(|number| format!("h{number}")).collect();
+        let defined: Vec<String> =
+            self.model.configured_hosts().iter().map(|number| format!("h{number}")).collect();
         let told: BTreeSet<&str> = hosts.iter().filter_map(|host| host["name"].as_str()).collect();
         let may_serve = self.model.may_serve();
         defined.iter().map(String::as_str).collect::<BTreeSet<_>>() == told
@@ -264,11 +267,13 @@ impl<'a> Operator<'a> {
                     return false;
                 };
                 let changed = match what {
-                    Move::Weight(changed, weight) if changed == number => host["weight"] == weight,
-                    Move::Reload(Change::Weight(changed, _)) if changed == number => {
+                    Operation::Weight(changed, weight) if changed == number => host["weight"] == weight,
+                    Operation::Reload(Change::Weight(changed, _)) if changed == number => {
                         self.model.weight(number).is_none_or(|weight| host["weight"] == weight)
                     }
-                    Move::Drain(changed) | Move::Leave(changed) if changed == number => slices(host) == 0,
+                    Operation::Drain(changed) | Operation::Leave(changed) if changed == number => {
+                        slices(host) == 0
+                    }
                     _ => true,
                 };
                 changed && (!may_serve.contains(&number) || slices(host) > 0)
@@ -278,10 +283,10 @@ impl<'a> Operator<'a> {
     /// Waits until all running agents have the same view, every slice has exactly one owner, and `shows` accepts the
     /// status of each agent.
     fn wait_agreed(&self, what: &str, shows: impl Fn(&Value) -> Result<bool>) -> Result<Duration> {
-        self.lab.wait_until(what, PATIENCE, || {
+        self.lab.wait_until(what, TIMEOUT, || {
             let mut views = BTreeSet::new();
             let mut owned = 0;
-            let living: Vec<&Host> = self.lab.hosts().iter().filter(|host| host.agent_is_living()).collect();
+            let living: Vec<&Host> = self.lab.hosts().iter().filter(|host| host.agent_is_running()).collect();
             let names: BTreeSet<String> = living.iter().map(|host| host.name()).collect();
             for host in &living {
                 let status = host.status()?;
@@ -297,7 +302,7 @@ impl<'a> Operator<'a> {
                 views.insert(status["view"]["id"].to_string());
                 owned += owned_slices(&status)?;
             }
-            let all = u64::from(self.definition.slices);
+            let all = u64::from(self.config.slices);
             ensure!(views.len() == 1 && owned == all, "views {views:?}; {owned} slices of {all} are owned");
             Ok(true)
         })
@@ -316,7 +321,7 @@ fn slices(host: &Value) -> u64 {
     host["slices"].as_object().into_iter().flatten().filter_map(|(_, count)| count.as_u64()).sum()
 }
 
-fn type_in(host: &Host, arguments: &[&str]) -> Result<()> {
+fn run_command(host: &Host, arguments: &[&str]) -> Result<()> {
     let ended = host.onemac(arguments)?;
     ensure!(
         ended.code == 0,

@@ -17,15 +17,15 @@ use nix::sys::socket::{
 };
 
 use super::responder::QUEUE_BYTES;
-use super::results::{Answer, Results};
-use super::{BEFORE_AGENTS, Message, PORT, be_urgent};
+use super::results::{Reply, Results};
+use super::{Message, PORT, PRIORITY_ABOVE_AGENTS, set_realtime_priority};
 use crate::netns::Netns;
 use crate::topology::{addr, client_v4, client_v6};
 
 /// How long to listen for duplicate replies after the last query.
 const LINGER: Duration = Duration::from_millis(500);
 /// Receive timeout, after which a receiver thread checks whether it should exit.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between batches of queries. It cannot be much longer, because the copies of a batch for all hosts must fit
 /// into one CPU's backlog of 1,000 packets (`net.core.netdev_max_backlog`).
 const STEP: Duration = Duration::from_micros(500);
@@ -40,7 +40,7 @@ pub struct Load {
     /// Number of IPv6 clients.
     pub v6: u16,
     /// Interval between a client's queries.
-    pub every: Duration,
+    pub interval: Duration,
 }
 
 /// Clients that send queries continuously.
@@ -48,7 +48,7 @@ pub struct Load {
 pub struct Clients {
     shared: Arc<Shared>,
     sender: JoinHandle<Vec<Vec<u64>>>,
-    receivers: Vec<JoinHandle<Vec<Answer>>>,
+    receivers: Vec<JoinHandle<Vec<Reply>>>,
 }
 
 #[derive(Debug)]
@@ -94,7 +94,7 @@ impl Clients {
             .collect::<std::io::Result<_>>()?;
         let sender = thread::spawn({
             let shared = Arc::clone(&shared);
-            move || send(&v4, &v6, load.every, &shared)
+            move || send(&v4, &v6, load.interval, &shared)
         });
         Ok(Self { shared, sender, receivers })
     }
@@ -136,7 +136,7 @@ fn open(address: &str) -> Result<UdpSocket> {
     let socket = UdpSocket::bind(address).with_context(|| format!("no clients' socket at {address}"))?;
     setsockopt(&socket.as_fd(), sockopt::RcvBufForce, &QUEUE_BYTES)?;
     setsockopt(&socket.as_fd(), sockopt::ReceiveTimestampns, &true)?;
-    socket.set_read_timeout(Some(LOOK))?;
+    socket.set_read_timeout(Some(POLL_INTERVAL))?;
     Ok(socket)
 }
 
@@ -147,7 +147,7 @@ fn micros(span: Duration) -> u64 {
 /// Sends each client's next query when it is due, spreading the clients evenly over `every`. Returns the send times of
 /// each client's queries, in microseconds since the start.
 fn send(v4: &UdpSocket, v6: &UdpSocket, every: Duration, shared: &Shared) -> Vec<Vec<u64>> {
-    be_urgent(BEFORE_AGENTS);
+    set_realtime_priority(PRIORITY_ABOVE_AGENTS);
     let count = shared.clients.len();
     let mut sent = vec![Vec::new(); count];
     let pause = every / u32::try_from(count.max(1)).unwrap_or(u32::MAX);
@@ -162,7 +162,7 @@ fn send(v4: &UdpSocket, v6: &UdpSocket, every: Duration, shared: &Shared) -> Vec
             let message = Message { client: client as u16, number: sent[client].len() as u32, host: 0 };
             sent[client].push(micros(shared.started.elapsed()));
             // A query that the kernel fails to send counts as unanswered.
-            let _ = ask(v4, v6, shared.clients[client], &message.bytes());
+            let _ = send_query(v4, v6, shared.clients[client], &message.bytes());
             client = (client + 1) % count;
             due += pause;
         }
@@ -172,7 +172,7 @@ fn send(v4: &UdpSocket, v6: &UdpSocket, every: Duration, shared: &Shared) -> Vec
 }
 
 /// Sends a datagram from the client's address, using the shared socket for its address family.
-fn ask(v4: &UdpSocket, v6: &UdpSocket, client: IpAddr, bytes: &[u8]) -> nix::Result<usize> {
+fn send_query(v4: &UdpSocket, v6: &UdpSocket, client: IpAddr, bytes: &[u8]) -> nix::Result<usize> {
     let data = [IoSlice::new(bytes)];
     match client {
         IpAddr::V4(client) => {
@@ -192,12 +192,12 @@ fn ask(v4: &UdpSocket, v6: &UdpSocket, client: IpAddr, bytes: &[u8]) -> nix::Res
 }
 
 /// Receives replies for one address family until it is asked to stop.
-fn receive(socket: &UdpSocket, shared: &Shared) -> Vec<Answer> {
-    be_urgent(BEFORE_AGENTS);
+fn receive(socket: &UdpSocket, shared: &Shared) -> Vec<Reply> {
+    set_realtime_priority(PRIORITY_ABOVE_AGENTS);
     let mut answers = Vec::new();
     while !shared.stop_listening.load(Ordering::Relaxed) {
         // Ignore timeouts and datagrams that are not valid replies. They show up as lost queries.
-        let Ok(Some(answer)) = take(socket, shared) else { continue };
+        let Ok(Some(answer)) = receive_reply(socket, shared) else { continue };
         let client = usize::from(answer.client);
         if let (Some(at), Some(host)) = (shared.last_us.get(client), shared.last_host.get(client)) {
             at.store(answer.at_us, Ordering::Relaxed);
@@ -208,7 +208,7 @@ fn receive(socket: &UdpSocket, shared: &Shared) -> Vec<Answer> {
     answers
 }
 
-fn take(socket: &UdpSocket, shared: &Shared) -> std::result::Result<Option<Answer>, Errno> {
+fn receive_reply(socket: &UdpSocket, shared: &Shared) -> std::result::Result<Option<Reply>, Errno> {
     let mut buffer = [0; 64];
     let mut control = nix::cmsg_space!(nix::sys::time::TimeSpec);
     let (length, from, at) = {
@@ -219,16 +219,16 @@ fn take(socket: &UdpSocket, shared: &Shared) -> std::result::Result<Option<Answe
             ControlMessageOwned::ScmTimestampns(at) => Some(Duration::from(at)),
             _ => None,
         });
-        (got.bytes, got.address.as_ref().and_then(plain), at)
+        (got.bytes, got.address.as_ref().and_then(to_socket_addr), at)
     };
     let (Some(message), Some(at)) = (Message::read(&buffer[..length]), at) else { return Ok(None) };
     let from_vip =
         from.is_some_and(|from| from.port() == PORT && (from.ip() == addr::VIP4 || from.ip() == addr::VIP6));
     let at_us = micros(at.saturating_sub(shared.started_unix));
-    Ok(Some(Answer { client: message.client, number: message.number, host: message.host, at_us, from_vip }))
+    Ok(Some(Reply { client: message.client, number: message.number, host: message.host, at_us, from_vip }))
 }
 
-fn plain(address: &SockaddrStorage) -> Option<SocketAddr> {
+fn to_socket_addr(address: &SockaddrStorage) -> Option<SocketAddr> {
     let v4 = address.as_sockaddr_in().map(|v4| SocketAddr::from((v4.ip(), v4.port())));
     v4.or_else(|| address.as_sockaddr_in6().map(|v6| SocketAddr::from((v6.ip(), v6.port()))))
 }

@@ -13,16 +13,16 @@ use nix::libc::{SCHED_RR, sched_param, sched_setscheduler};
 
 pub use clients::{Clients, Load};
 pub use responder::Responder;
-pub use results::{Results, Silence, Twice};
+pub use results::{Duplicate, Outage, Results};
 
 /// Real-time priority for test clients and servers, above the agents and all normal processes. A busy machine must slow
 /// down the hosts under test, not the measurement.
-pub const BEFORE_AGENTS: i32 = 2;
+pub const PRIORITY_ABOVE_AGENTS: i32 = 2;
 /// The same real-time priority as the agents, above all normal processes.
-pub const AS_AGENTS: i32 = 1;
+pub const AGENT_PRIORITY: i32 = 1;
 
 /// Sets the real-time priority of the calling thread.
-pub fn be_urgent(priority: i32) {
+pub fn set_realtime_priority(priority: i32) {
     let urgent = sched_param { sched_priority: priority };
     // SAFETY: The pointer refers to an initialised `sched_param` that outlives the call, and 0 means the calling
     // thread. If the call fails, the worst effect is that measured times are too long.

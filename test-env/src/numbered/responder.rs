@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::Type;
 
-use super::{BEFORE_AGENTS, Message, PORT, be_urgent};
+use super::{Message, PORT, PRIORITY_ABOVE_AGENTS, set_realtime_priority};
 use crate::netns::Netns;
 use crate::server::open;
 
@@ -51,7 +51,7 @@ impl Drop for Responder {
 }
 
 fn serve(socket: &UdpSocket, number: u8, stop: &AtomicBool) {
-    be_urgent(BEFORE_AGENTS);
+    set_realtime_priority(PRIORITY_ABOVE_AGENTS);
     let mut buffer = [0; 64];
     while !stop.load(Ordering::Relaxed) {
         let Ok((length, from)) = socket.recv_from(&mut buffer) else { continue };

@@ -11,7 +11,7 @@ use crate::failure::SafetyViolation;
 
 /// A reply to a query.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Answer {
+pub(super) struct Reply {
     pub client: u16,
     pub number: u32,
     pub host: u8,
@@ -30,25 +30,25 @@ pub struct Results {
     /// The send times of each client's queries, in microseconds since the start.
     sent: Vec<Vec<u64>>,
     /// Each client's replies, in order of arrival.
-    answers: Vec<Vec<Answer>>,
-    strange: usize,
+    replies: Vec<Vec<Reply>>,
+    unmatched: usize,
 }
 
 /// A query that got more than one reply.
 #[derive(Clone, Debug)]
-pub struct Twice {
+pub struct Duplicate {
     /// The client that sent the query.
     pub client: IpAddr,
     /// The query's sequence number.
     pub number: u32,
     /// The hosts that replied, each with the time of its reply since the clients started.
-    pub answers: Vec<(u8, Duration)>,
+    pub replies: Vec<(u8, Duration)>,
 }
 
 /// A period in which a client waited, from sending a query until that query or a later one was answered. If a busy
 /// machine prevents the clients from sending on time, that does not count as an outage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Silence {
+pub struct Outage {
     /// Duration of the outage.
     pub length: Duration,
     /// Time at which the query was sent, relative to the start of the clients.
@@ -62,19 +62,19 @@ impl Results {
         clients: Vec<IpAddr>,
         (started, started_unix): (Instant, Duration),
         sent: Vec<Vec<u64>>,
-        all: Vec<Answer>,
+        all: Vec<Reply>,
     ) -> Self {
-        let mut answers = vec![Vec::new(); clients.len()];
-        let mut strange = 0;
+        let mut replies = vec![Vec::new(); clients.len()];
+        let mut unmatched = 0;
         for answer in all {
             let client = usize::from(answer.client);
             if answer.from_vip && sent.get(client).is_some_and(|sent| (answer.number as usize) < sent.len()) {
-                answers[client].push(answer);
+                replies[client].push(answer);
             } else {
-                strange += 1;
+                unmatched += 1;
             }
         }
-        Self { clients, started, started_unix, sent, answers, strange }
+        Self { clients, started, started_unix, sent, replies, unmatched }
     }
 
     /// Returns the time at which the clients started.
@@ -91,7 +91,7 @@ impl Results {
 
     /// Converts a time since the start of the clients to Unix time, for finding it in a log.
     #[must_use]
-    pub fn unix(&self, since_start: Duration) -> Duration {
+    pub fn unix_time(&self, since_start: Duration) -> Duration {
         self.started_unix + since_start
     }
 
@@ -99,7 +99,7 @@ impl Results {
     #[must_use]
     pub fn lost(&self) -> usize {
         let answered: usize = self
-            .answers
+            .replies
             .iter()
             .map(|answers| {
                 let mut numbers: Vec<u32> = answers.iter().map(|answer| answer.number).collect();
@@ -113,16 +113,16 @@ impl Results {
 
     /// Returns the queries that got more than one reply.
     #[must_use]
-    pub fn twice(&self) -> Vec<Twice> {
+    pub fn duplicates(&self) -> Vec<Duplicate> {
         let mut found = Vec::new();
-        for (client, answers) in self.clients.iter().zip(&self.answers) {
+        for (client, replies) in self.clients.iter().zip(&self.replies) {
             let mut by_number: BTreeMap<u32, Vec<(u8, Duration)>> = BTreeMap::new();
-            for answer in answers {
+            for answer in replies {
                 let at = Duration::from_micros(answer.at_us);
                 by_number.entry(answer.number).or_default().push((answer.host, at));
             }
-            let twice = by_number.into_iter().filter(|(_, answers)| answers.len() > 1);
-            found.extend(twice.map(|(number, answers)| Twice { client: *client, number, answers }));
+            let twice = by_number.into_iter().filter(|(_, replies)| replies.len() > 1);
+            found.extend(twice.map(|(number, replies)| Duplicate { client: *client, number, replies }));
         }
         found
     }
@@ -131,40 +131,40 @@ impl Results {
     ///
     /// # Errors
     /// Returns an error that lists the first few duplicates, or the number of unmatched replies.
-    pub fn ensure_never_twice(&self, what: &str) -> Result<()> {
-        let twice = self.twice();
+    pub fn ensure_no_duplicates(&self, what: &str) -> Result<()> {
+        let twice = self.duplicates();
         let some: Vec<String> = twice.iter().take(10).map(ToString::to_string).collect();
         if !twice.is_empty() {
             let (count, sent, some) = (twice.len(), self.sent(), some.join("\n  "));
             let message = format!("{what}: {count} of {sent} queries got duplicate replies:\n  {some}");
             return Err(SafetyViolation::record(message).into());
         }
-        ensure!(self.strange == 0, "{what}: {} replies match no query", self.strange);
+        ensure!(self.unmatched == 0, "{what}: {} replies match no query", self.unmatched);
         Ok(())
     }
 
     /// Returns the longest outage of any client that started between `from` and `to`.
     #[must_use]
-    pub fn longest_silence(&self, from: Instant, to: Instant) -> Option<Silence> {
-        self.silences(from, to, Duration::ZERO).into_iter().map(|(silence, _)| silence).max()
+    pub fn longest_outage(&self, from: Instant, to: Instant) -> Option<Outage> {
+        self.outages(from, to, Duration::ZERO).into_iter().map(|(silence, _)| silence).max()
     }
 
     /// Returns the outages that started between `from` and `to` and lasted at least `least`, each with the host whose
     /// reply ended it, if any.
     #[must_use]
-    pub fn silences(&self, from: Instant, to: Instant, least: Duration) -> Vec<(Silence, Option<u8>)> {
+    pub fn outages(&self, from: Instant, to: Instant, least: Duration) -> Vec<(Outage, Option<u8>)> {
         let span = [from, to].map(|moment| moment.saturating_duration_since(self.started));
         (0..self.clients.len())
-            .flat_map(|client| self.silences_of(client, span))
+            .flat_map(|client| self.client_outages(client, span))
             .filter(|(silence, _)| silence.length >= least)
             .collect()
     }
 
     /// Returns a client's outages: one for each answered query, and one for each run of consecutive unanswered queries.
-    fn silences_of(&self, client: usize, [from, to]: [Duration; 2]) -> Vec<(Silence, Option<u8>)> {
+    fn client_outages(&self, client: usize, [from, to]: [Duration; 2]) -> Vec<(Outage, Option<u8>)> {
         let sent = &self.sent[client];
         let mut answered: Vec<Option<(Duration, u8)>> = vec![None; sent.len()];
-        for answer in &self.answers[client] {
+        for answer in &self.replies[client] {
             // The replies are in order of arrival, and only the first one counts.
             let at = Duration::from_micros(answer.at_us);
             answered[answer.number as usize].get_or_insert((at, answer.host));
@@ -180,7 +180,7 @@ impl Results {
                 && Duration::from_micros(sent[number - 1]) >= from;
             if (from..to).contains(&began) && !within_row {
                 let length = end.map_or(to, |(at, _)| at).saturating_sub(began);
-                let silence = Silence { length, from: began, client: self.clients[client] };
+                let silence = Outage { length, from: began, client: self.clients[client] };
                 found.push((silence, end.map(|(_, host)| host)));
             }
         }
@@ -191,17 +191,17 @@ impl Results {
     #[must_use]
     pub fn shares(&self) -> BTreeMap<u8, usize> {
         let mut shares = BTreeMap::new();
-        for last in self.answers.iter().filter_map(|answers| answers.last()) {
+        for last in self.replies.iter().filter_map(|answers| answers.last()) {
             *shares.entry(last.host).or_default() += 1;
         }
         shares
     }
 }
 
-impl fmt::Display for Twice {
+impl fmt::Display for Duplicate {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{} number {}:", self.client, self.number)?;
-        self.answers.iter().try_for_each(|(host, at)| write!(out, " h{host} at {:.6} s", at.as_secs_f64()))
+        self.replies.iter().try_for_each(|(host, at)| write!(out, " h{host} at {:.6} s", at.as_secs_f64()))
     }
 }
 
@@ -209,12 +209,12 @@ impl fmt::Display for Twice {
 mod tests {
     use super::*;
 
-    fn answer(client: u16, number: u32, host: u8, at_ms: u64) -> Answer {
-        Answer { client, number, host, at_us: at_ms * 1000, from_vip: true }
+    fn answer(client: u16, number: u32, host: u8, at_ms: u64) -> Reply {
+        Reply { client, number, host, at_us: at_ms * 1000, from_vip: true }
     }
 
     /// Builds results for clients that sent the given numbers of queries, one every 100 ms.
-    fn results(started: Instant, counts: &[u64], answers: Vec<Answer>) -> Results {
+    fn results(started: Instant, counts: &[u64], answers: Vec<Reply>) -> Results {
         let clients = (1..=counts.len() as u8).map(|n| IpAddr::from([198, 18, 0, n])).collect();
         let sent = counts.iter().map(|&count| (0..count).map(|n| n * 100_000).collect()).collect();
         Results::new(clients, (started, Duration::ZERO), sent, answers)
@@ -224,21 +224,21 @@ mod tests {
     fn detects_duplicates_from_same_or_different_hosts() {
         let now = Instant::now();
         let log = results(now, &[2, 2], vec![answer(0, 0, 1, 1), answer(1, 0, 1, 1), answer(0, 0, 2, 9)]);
-        let twice = log.twice();
+        let twice = log.duplicates();
         assert_eq!(twice.len(), 1);
         assert_eq!(twice[0].to_string(), "198.18.0.1 number 0: h1 at 0.001000 s h2 at 0.009000 s");
-        assert!(log.ensure_never_twice("here").is_err());
+        assert!(log.ensure_no_duplicates("here").is_err());
         assert_eq!((log.sent(), log.lost()), (4, 2));
-        assert!(results(now, &[1], vec![answer(0, 0, 1, 1), answer(0, 0, 1, 2)]).twice().len() == 1);
+        assert!(results(now, &[1], vec![answer(0, 0, 1, 1), answer(0, 0, 1, 2)]).duplicates().len() == 1);
     }
 
     #[test]
     fn rejects_replies_that_match_no_query() {
         let now = Instant::now();
-        assert!(results(now, &[1], vec![answer(0, 0, 1, 1)]).ensure_never_twice("here").is_ok());
-        assert!(results(now, &[1], vec![answer(0, 1, 1, 1)]).ensure_never_twice("here").is_err());
-        let elsewhere = Answer { from_vip: false, ..answer(0, 0, 1, 1) };
-        assert!(results(now, &[1], vec![elsewhere]).ensure_never_twice("here").is_err());
+        assert!(results(now, &[1], vec![answer(0, 0, 1, 1)]).ensure_no_duplicates("here").is_ok());
+        assert!(results(now, &[1], vec![answer(0, 1, 1, 1)]).ensure_no_duplicates("here").is_err());
+        let elsewhere = Reply { from_vip: false, ..answer(0, 0, 1, 1) };
+        assert!(results(now, &[1], vec![elsewhere]).ensure_no_duplicates("here").is_err());
     }
 
     #[test]
@@ -249,13 +249,13 @@ mod tests {
         let first = [answer(0, 0, 1, 1), answer(0, 3, 2, 305), answer(0, 4, 2, 410)];
         let second = [answer(1, 0, 1, 7), answer(1, 1, 1, 102)];
         let log = results(now, &[5, 2], [first.as_slice(), &second].concat());
-        let longest = log.longest_silence(now, at(500)).unwrap();
+        let longest = log.longest_outage(now, at(500)).unwrap();
         assert_eq!((longest.length, longest.from), (ms(205), ms(100)));
         assert_eq!(longest.client, IpAddr::from([198, 18, 0, 1]));
-        assert_eq!(log.silences(now, at(500), ms(200)), vec![(longest, Some(2))]);
+        assert_eq!(log.outages(now, at(500), ms(200)), vec![(longest, Some(2))]);
         // Waiting for a late reply counts as an outage even if nothing was lost.
-        assert_eq!(log.longest_silence(at(300), at(500)).unwrap().length, ms(10));
-        assert_eq!(log.longest_silence(now, at(50)).unwrap().length, ms(7));
+        assert_eq!(log.longest_outage(at(300), at(500)).unwrap().length, ms(10));
+        assert_eq!(log.longest_outage(now, at(50)).unwrap().length, ms(7));
     }
 
     #[test]
@@ -263,6 +263,6 @@ mod tests {
         let now = Instant::now();
         let end = now + Duration::from_millis(350);
         let log = results(now, &[3], vec![answer(0, 0, 1, 1)]);
-        assert_eq!(log.longest_silence(now, end).unwrap().length, Duration::from_millis(250));
+        assert_eq!(log.longest_outage(now, end).unwrap().length, Duration::from_millis(250));
     }
 }

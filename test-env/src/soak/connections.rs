@@ -8,21 +8,21 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use super::PATIENCE;
+use super::TIMEOUT;
 use crate::lab::Lab;
-use crate::tcp::{Crowd, How, Load, Seen};
+use crate::tcp::{CloseReason, ConnectionPool, ConnectionStats, Load};
 use crate::wait::poll_until;
 
 const CONNECTIONS: usize = 60;
 /// A connection counts as stalled if it gets no reply for this long.
-const STANDS: Duration = Duration::from_secs(20);
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time to wait for the servers to start closing their connections.
-const CUT: Duration = Duration::from_millis(500);
+const CLOSE_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct Connections<'a> {
     lab: &'a Lab,
-    crowd: Option<Crowd>,
+    crowd: Option<ConnectionPool>,
     /// Connections that are allowed to break, or that have already been reported as broken.
     excused: HashSet<SocketAddr>,
     opened: usize,
@@ -38,28 +38,32 @@ impl<'a> Connections<'a> {
         Self { lab, crowd: None, excused, opened: 0, of_dead: 0, broken: 0, starved: 0 }
     }
 
-    pub(super) fn crowd(&self) -> Option<&Crowd> {
+    pub(super) fn crowd(&self) -> Option<&ConnectionPool> {
         self.crowd.as_ref()
     }
 
     pub(super) fn open(&mut self) -> Result<()> {
-        let load = Load { addresses: 30, every: Duration::from_secs(1), ..Load::of(CONNECTIONS) };
-        self.crowd = Some(Crowd::open_with(self.lab.clients(), Load { patience: STANDS, ..load })?);
+        let load =
+            Load { addresses: 30, interval: Duration::from_secs(1), ..Load::with_connections(CONNECTIONS) };
+        self.crowd = Some(ConnectionPool::open_with(
+            self.lab.clients(),
+            Load { stall_timeout: STALL_TIMEOUT, ..load },
+        )?);
         self.excused.clear();
         self.opened += CONNECTIONS;
         Ok(())
     }
 
     /// Allows the connections of this host to break from now on.
-    pub(super) fn excuse(&mut self, host: u8) {
-        let of_host = |one: &Seen| one.host == Some(host) && one.ended.is_none();
+    pub(super) fn allow_breakage(&mut self, host: u8) {
+        let of_host = |one: &ConnectionStats| one.host == Some(host) && one.ended.is_none();
         let all: Vec<_> = self.all().into_iter().filter(of_host).map(|one| one.client).collect();
         self.of_dead += all.len();
         self.excused.extend(all);
     }
 
     /// Allows the connections of this host to break, because its lease expired and the others have taken its slices.
-    pub(super) fn excuse_starved(&mut self, host: u8) {
+    pub(super) fn allow_breakage_after_stall(&mut self, host: u8) {
         for one in self.all().iter().filter(|one| one.host == Some(host)) {
             self.starved += usize::from(self.excused.insert(one.client));
         }
@@ -67,9 +71,11 @@ impl<'a> Connections<'a> {
 
     /// Describes the connections that have broken since the last call, if there are any.
     pub(super) fn broken(&mut self) -> Option<String> {
-        let is_broken = |one: &Seen| one.ended.as_ref().is_some_and(|ended| ended.how != How::Closed);
+        let is_broken = |one: &ConnectionStats| {
+            one.ended.as_ref().is_some_and(|ended| ended.reason != CloseReason::Closed)
+        };
         let all = self.all();
-        let broken: Vec<&Seen> =
+        let broken: Vec<&ConnectionStats> =
             all.iter().filter(|one| is_broken(one) && !self.excused.contains(&one.client)).collect();
         self.excused.extend(broken.iter().map(|one| one.client));
         self.broken += broken.len();
@@ -77,10 +83,11 @@ impl<'a> Connections<'a> {
     }
 
     /// Waits until no connection is stalled, apart from those that are allowed to break.
-    pub(super) fn wait_mended(&self) -> Result<()> {
-        let stands =
-            |one: &Seen| one.ended.is_none() && one.waits > STANDS && !self.excused.contains(&one.client);
-        let mended = poll_until(PATIENCE, || Ok(!self.all().iter().any(stands)));
+    pub(super) fn wait_recovered(&self) -> Result<()> {
+        let stands = |one: &ConnectionStats| {
+            one.ended.is_none() && one.current_wait > STALL_TIMEOUT && !self.excused.contains(&one.client)
+        };
+        let mended = poll_until(TIMEOUT, || Ok(!self.all().iter().any(stands)));
         mended.map(drop).context("a connection is stalled")
     }
 
@@ -90,10 +97,10 @@ impl<'a> Connections<'a> {
         if let Some(crowd) = self.crowd.take() {
             crowd.close()?;
         }
-        self.lab.hosts().iter().for_each(|host| host.cut_echo(true));
-        sleep(CUT);
+        self.lab.hosts().iter().for_each(|host| host.close_echo_connections(true));
+        sleep(CLOSE_DELAY);
         let left = || self.lab.hosts().iter().map(|host| host.echo_connections()).sum::<usize>();
-        poll_until(PATIENCE, || Ok(left() == 0)).map(drop).context("servers have connections left")
+        poll_until(TIMEOUT, || Ok(left() == 0)).map(drop).context("servers have connections left")
     }
 
     /// Drops all connections without closing them gracefully.
@@ -101,8 +108,8 @@ impl<'a> Connections<'a> {
         self.crowd = None;
     }
 
-    fn all(&self) -> Vec<Seen> {
-        self.crowd.as_ref().map(Crowd::connections).unwrap_or_default()
+    fn all(&self) -> Vec<ConnectionStats> {
+        self.crowd.as_ref().map(ConnectionPool::connections).unwrap_or_default()
     }
 }
 

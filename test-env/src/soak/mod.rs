@@ -11,39 +11,39 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use onemac_testkit::{Dice, progress, say};
+use onemac_testkit::{Rng, progress, say};
 
 use self::connections::Connections;
 use self::event::Event;
-use self::pace::Pace;
-use crate::flood::{Recording, Taps, junk};
-use crate::inventory::{COUNTED, Inventory, grown, inventory};
+use self::pace::Throttle;
+use crate::flood::{Recording, Taps, junk_frames};
+use crate::inventory::{Inventory, RESOURCES, find_leaks, inventory};
 use crate::lab::{Lab, Plan};
-use crate::moves::{Change, Kind, Move, Operator, Script};
+use crate::moves::{Change, Kind, Operation, Operator, Script};
 use crate::numbered::{Clients, Load};
 use crate::wait::poll_until;
-use crate::watch::{Signs, log_length, logged_since};
+use crate::watch::{ProblemCounts, log_length, logged_since};
 use crate::{Host, owned_slices};
 
 const HOSTS: u8 = 4;
 /// A client load of 100 queries per second.
-const QUERIES: Load = Load { v4: 25, v6: 25, every: Duration::from_millis(500) };
+const QUERIES: Load = Load { v4: 25, v6: 25, interval: Duration::from_millis(500) };
 /// A lease that is long enough not to expire because of other work on the machine.
 const LEASE: &str = "3s";
 /// Timeout for each wait. It is long so that a busy machine does not cause a failure.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for every client to be served again.
-const SERVED: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for all work related to closed connections to finish.
-const QUIET: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long conntrack keeps closed connections.
-const REMEMBERED: Duration = Duration::from_secs(2);
+const CONNTRACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns a plan for four hosts with the status page enabled, so that it gets requests too.
 #[must_use]
 pub fn plan() -> Plan {
     let mut plan = Plan::hosts(HOSTS).lease(LEASE);
-    plan.definition.more += &format!("metrics: {{ listen: \"{}\" }}\n", event::PAGE);
+    plan.config.more += &format!("metrics: {{ listen: \"{}\" }}\n", event::PAGE);
     plan
 }
 
@@ -52,18 +52,18 @@ pub fn plan() -> Plan {
 pub struct Soak<'a> {
     lab: &'a Lab,
     operator: Operator<'a>,
-    dice: Dice,
+    rng: Rng,
     seed: u64,
     junk: Vec<Vec<u8>>,
-    pace: Pace<'a>,
+    pace: Throttle<'a>,
     connections: Connections<'a>,
     clients: Option<Clients>,
     periods: u64,
     verbose: bool,
     /// Resource counts of each host after the first period.
     first: Option<Vec<Inventory>>,
-    numbers: Numbers,
-    signs: Signs,
+    numbers: QueryCounts,
+    signs: ProblemCounts,
     /// How much of each host's log has been read so far.
     logged: Vec<usize>,
     done: BTreeMap<String, usize>,
@@ -72,7 +72,7 @@ pub struct Soak<'a> {
 
 /// Query counts since the start of the run.
 #[derive(Debug, Default)]
-struct Numbers {
+struct QueryCounts {
     sent: usize,
     lost: usize,
     twice: usize,
@@ -84,30 +84,30 @@ impl<'a> Soak<'a> {
     ///
     /// # Errors
     /// Returns an error if a process fails to start.
-    pub fn begin(lab: &'a Lab, seed: u64, cpu: f64, verbose: bool) -> Result<Self> {
+    pub fn start(lab: &'a Lab, seed: u64, cpu: f64, verbose: bool) -> Result<Self> {
         lab.start_responders()?;
-        lab.start_echoes()?;
+        lab.start_echo_servers()?;
         let operator = Operator::prepare(lab, seed)?;
-        let earlier = recorded(lab)?;
+        let earlier = record_startup(lab)?;
         lab.hosts().iter().try_for_each(|host| host.stop_agent().map(drop))?;
-        let junk = junk(lab, &earlier, &recorded(lab)?)?;
-        lab.hosts().iter().try_for_each(forget_soon)?;
-        let heads = COUNTED.map(|counted| format!("{:>10}", counted.name)).concat();
+        let junk = junk_frames(lab, &earlier, &record_startup(lab)?)?;
+        lab.hosts().iter().try_for_each(shorten_conntrack_timeouts)?;
+        let heads = RESOURCES.map(|counted| format!("{:>10}", counted.name)).concat();
         say!("{HOSTS} hosts, seed {seed}; memory in KiB\n  min host{heads}");
         Ok(Self {
             lab,
             operator,
-            dice: Dice::new(seed),
+            rng: Rng::new(seed),
             seed,
             junk,
-            pace: Pace::begin(lab, cpu)?,
+            pace: Throttle::new(lab, cpu)?,
             connections: Connections::new(lab),
             clients: None,
             periods: 0,
             verbose,
             first: None,
-            numbers: Numbers::default(),
-            signs: Signs::default(),
+            numbers: QueryCounts::default(),
+            signs: ProblemCounts::default(),
             logged: lab.hosts().iter().map(log_length).collect::<Result<_>>()?,
             done: BTreeMap::new(),
             failures: Vec::new(),
@@ -125,13 +125,13 @@ impl<'a> Soak<'a> {
     ///
     /// # Errors
     /// Returns an error if the run cannot continue.
-    pub fn period(&mut self, span: Duration) -> Result<()> {
+    pub fn run_period(&mut self, span: Duration) -> Result<()> {
         match self.try_period(span) {
             Ok(()) => Ok(()),
             Err(error) => {
                 let starved = self.agents_starved()?;
-                self.judge(format!("{error:#}"), starved);
-                self.judge_connections("after an error");
+                self.fail_unless_starved(format!("{error:#}"), starved);
+                self.check_connections("after an error");
                 self.stop_clients()?;
                 self.start_over()
             }
@@ -140,7 +140,7 @@ impl<'a> Soak<'a> {
 
     /// Returns the number of events of each kind, and the failures.
     #[must_use]
-    pub fn end(self) -> (BTreeMap<String, usize>, Vec<String>) {
+    pub fn finish(self) -> (BTreeMap<String, usize>, Vec<String>) {
         (self.done, self.failures)
     }
 
@@ -152,9 +152,9 @@ impl<'a> Soak<'a> {
         let seed = self.seed.wrapping_mul(1000) + self.periods;
         let mut moves = Script::random(seed, HOSTS, 1000, &Kind::ALL).moves.into_iter();
         while Instant::now() < until {
-            let event = self.draw(&mut moves)?;
+            let event = self.next_event(&mut moves)?;
             self.run(event)?;
-            self.pace.rest(until)?;
+            self.pace.pause(until)?;
         }
         self.restore()?;
         self.close_connections("at the end of a period")?;
@@ -168,8 +168,8 @@ impl<'a> Soak<'a> {
         let results = clients.stop()?;
         self.numbers.sent += results.sent();
         self.numbers.lost += results.lost();
-        self.numbers.twice += results.twice().len();
-        if let Err(error) = results.ensure_never_twice("queries") {
+        self.numbers.twice += results.duplicates().len();
+        if let Err(error) = results.ensure_no_duplicates("queries") {
             self.fail(format!("{error:#}"));
         }
         Ok(())
@@ -181,7 +181,7 @@ impl<'a> Soak<'a> {
     }
 
     /// Records a failure, or only prints it if the machine stalled an agent.
-    fn judge(&mut self, what: String, starved: bool) {
+    fn fail_unless_starved(&mut self, what: String, starved: bool) {
         if starved {
             say!("{:5.1} ignored, because the machine stalled an agent: {what}", self.minutes());
         } else {
@@ -192,18 +192,18 @@ impl<'a> Soak<'a> {
     /// Returns whether, since the last call, an agent has lost its lease or stalled for the length of one. In this
     /// test, only other work on the machine can cause that.
     fn agents_starved(&mut self) -> Result<bool> {
-        let mut signs = Signs::default();
+        let mut signs = ProblemCounts::default();
         for (number, (host, read)) in (1..).zip(self.lab.hosts().iter().zip(&mut self.logged)) {
             let before = std::mem::replace(read, log_length(host)?);
-            let seen = signs.lapses + signs.stalls;
-            logged_since(host, before)?.iter().for_each(|line| signs.note(line));
-            if signs.lapses + signs.stalls > seen {
-                self.connections.excuse_starved(number);
+            let seen = signs.lease_expiries + signs.stalls;
+            logged_since(host, before)?.iter().for_each(|line| signs.record_line(line));
+            if signs.lease_expiries + signs.stalls > seen {
+                self.connections.allow_breakage_after_stall(number);
             }
         }
-        self.signs.lapses += signs.lapses;
+        self.signs.lease_expiries += signs.lease_expiries;
         self.signs.stalls += signs.stalls;
-        Ok(signs.lapses + signs.stalls > 0)
+        Ok(signs.lease_expiries + signs.stalls > 0)
     }
 
     fn open_connections(&mut self) -> Result<()> {
@@ -211,8 +211,8 @@ impl<'a> Soak<'a> {
             if !self.agents_starved()? {
                 return Err(error);
             }
-            self.judge(format!("{error:#}"), true);
-            self.lab.settles_within(PATIENCE)?;
+            self.fail_unless_starved(format!("{error:#}"), true);
+            self.lab.settles_within(TIMEOUT)?;
         }
         Ok(())
     }
@@ -224,20 +224,20 @@ impl<'a> Soak<'a> {
     /// Runs an event and checks its effects.
     fn run(&mut self, event: Event) -> Result<()> {
         let name = event.to_string();
-        progress::tell(format!("{:.1} min: {name}", self.minutes()));
+        progress::set_message(format!("{:.1} min: {name}", self.minutes()));
         if self.verbose {
             say!("{:5.1} {name}", self.minutes());
         }
         *self.done.entry(event.kind()).or_default() += 1;
-        let made = self.carry_out(event).and_then(|()| self.wait_served());
+        let made = self.execute(event).and_then(|()| self.wait_served());
         let starved = self.agents_starved()?;
-        self.judge_connections(&name);
+        self.check_connections(&name);
         if let Err(error) = made {
-            self.judge(format!("{name}: {error:#}"), starved);
+            self.fail_unless_starved(format!("{name}: {error:#}"), starved);
             self.start_over()?;
             return self.open_connections();
         }
-        if event.is_death() {
+        if event.is_host_failure() {
             // Replace the failed host's clients with new ones.
             self.close_connections(&name)?;
             self.open_connections()?;
@@ -249,22 +249,22 @@ impl<'a> Soak<'a> {
         let Some(clients) = &self.clients else { return Ok(()) };
         let now = Instant::now();
         let served = || Ok(clients.all_answered_since(now));
-        self.lab.wait_until("every client is served", SERVED, served).map(drop)
+        self.lab.wait_until("every client is served", RECOVERY_TIMEOUT, served).map(drop)
     }
 
     /// A connection that breaks on a host that kept its lease is always a failure.
-    fn judge_connections(&mut self, what: &str) {
+    fn check_connections(&mut self, what: &str) {
         if let Some(broken) = self.connections.broken() {
             self.fail(format!("{what}: {broken}"));
         }
     }
 
     fn close_connections(&mut self, what: &str) -> Result<()> {
-        let mended = self.connections.wait_mended();
+        let mended = self.connections.wait_recovered();
         let starved = self.agents_starved()?;
-        self.judge_connections(what);
+        self.check_connections(what);
         if let Err(error) = mended.and_then(|()| self.connections.close()) {
-            self.judge(format!("{what}: {error:#}"), starved);
+            self.fail_unless_starved(format!("{what}: {error:#}"), starved);
         }
         Ok(())
     }
@@ -273,20 +273,20 @@ impl<'a> Soak<'a> {
     fn restore(&mut self) -> Result<()> {
         for host in 1..=HOSTS {
             let back = [
-                Move::Reload(Change::Add(host)),
-                Move::Join(host),
-                Move::Resume(host),
-                Move::Reload(Change::Weight(host, 1)),
-                Move::Reload(Change::MoreVips(false)),
-                Move::Weight(host, 1),
+                Operation::Reload(Change::Add(host)),
+                Operation::Join(host),
+                Operation::Resume(host),
+                Operation::Reload(Change::Weight(host, 1)),
+                Operation::Reload(Change::MoreVips(false)),
+                Operation::Weight(host, 1),
             ];
             for what in back {
                 if self.operator.model().allows(what) {
-                    self.operator.make(what, self.connections.crowd())?;
+                    self.operator.perform(what, self.connections.crowd())?;
                 }
             }
         }
-        self.lab.settles_within(PATIENCE)
+        self.lab.settles_within(TIMEOUT)
     }
 
     /// Restarts all agents from a clean state after a failure.
@@ -295,11 +295,11 @@ impl<'a> Soak<'a> {
         self.lab.hosts().iter().for_each(Host::kill_agent);
         self.operator = Operator::prepare(self.lab, self.seed)?;
         for host in self.lab.hosts() {
-            host.write_definition(self.lab.definition())?;
+            host.write_config(self.lab.config())?;
             host.onemac(&["clean"])?;
         }
         self.lab.start_agents()?;
-        self.lab.settles_within(PATIENCE)?;
+        self.lab.settles_within(TIMEOUT)?;
         // Discard the baseline, because new processes use a different amount of memory.
         self.first = None;
         self.agents_starved().map(drop)
@@ -307,22 +307,22 @@ impl<'a> Soak<'a> {
 
     /// Waits until the cluster is idle, counts the resources, and compares them with the baseline.
     fn count(&mut self) -> Result<()> {
-        progress::tell("counting");
-        if let Err(error) = poll_until(QUIET, || self.is_idle()) {
+        progress::set_message("counting");
+        if let Err(error) = poll_until(IDLE_TIMEOUT, || self.is_idle()) {
             say!("{:5.1} {error:#}", self.minutes());
         }
-        sleep(REMEMBERED * 2);
+        sleep(CONNTRACK_TIMEOUT * 2);
         let now = self.lab.hosts().iter().map(inventory).collect::<Result<Vec<_>>>()?;
         for (host, counted) in self.lab.hosts().iter().zip(&now) {
             let row = counted.map(|number| format!("{number:>10}")).concat();
             say!("{:5.1} {:<4}{row}", self.minutes(), host.name());
         }
-        let Numbers { sent, lost, twice } = self.numbers;
+        let QueryCounts { sent, lost, twice } = self.numbers;
         say!(
             "      {sent} queries sent, {lost} lost, {twice} duplicate replies; {}; {} leases expired, {} stalls; {:.1} % \
              of a CPU",
             self.connections,
-            self.signs.lapses,
+            self.signs.lease_expiries,
             self.signs.stalls,
             self.pace.share()? * 100.0
         );
@@ -331,7 +331,10 @@ impl<'a> Soak<'a> {
             return Ok(());
         };
         let of_host = |((host, first), now): ((&Host, &Inventory), &Inventory)| {
-            grown(first, now).into_iter().map(|what| format!("{}: {what}", host.name())).collect::<Vec<_>>()
+            find_leaks(first, now)
+                .into_iter()
+                .map(|what| format!("{}: {what}", host.name()))
+                .collect::<Vec<_>>()
         };
         let all: Vec<String> = self.lab.hosts().iter().zip(first).zip(&now).flat_map(of_host).collect();
         all.into_iter().for_each(|what| self.fail(what));
@@ -353,17 +356,17 @@ impl<'a> Soak<'a> {
 }
 
 /// Starts the agents and returns a recording of the messages that they exchange during startup.
-fn recorded(lab: &Lab) -> Result<Recording> {
-    let taps = Taps::set(lab)?;
+fn record_startup(lab: &Lab) -> Result<Recording> {
+    let taps = Taps::start(lab)?;
     lab.start_agents()?;
-    lab.settles_within(PATIENCE)?;
-    taps.recorded()
+    lab.settles_within(TIMEOUT)?;
+    taps.finish()
 }
 
 /// Shortens the conntrack timeouts for closed connections, which would otherwise be counted for minutes.
-fn forget_soon(host: &Host) -> Result<()> {
+fn shorten_conntrack_timeouts(host: &Host) -> Result<()> {
     let names = ["time_wait", "fin_wait", "last_ack", "close_wait", "close"];
     let names = names.map(|name| format!("net.netfilter.nf_conntrack_tcp_timeout_{name}"));
-    let seconds = REMEMBERED.as_secs().to_string();
+    let seconds = CONNTRACK_TIMEOUT.as_secs().to_string();
     host.netns().sysctl(&names.each_ref().map(|name| (name.as_str(), seconds.as_str())))
 }

@@ -7,12 +7,12 @@ use anyhow::Result;
 use nix::sys::resource::{UsageWho, getrusage};
 
 use crate::lab::Lab;
-use crate::watch::Usage;
+use crate::watch::CpuUsage;
 
 const STEP: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
-pub(super) struct Pace<'a> {
+pub(super) struct Throttle<'a> {
     lab: &'a Lab,
     began: Instant,
     /// CPU time that had been used at the start of the run.
@@ -21,9 +21,9 @@ pub(super) struct Pace<'a> {
     most: f64,
 }
 
-impl<'a> Pace<'a> {
-    pub(super) fn begin(lab: &'a Lab, most: f64) -> Result<Self> {
-        Ok(Self { lab, began: Instant::now(), before: spent(lab)?, most })
+impl<'a> Throttle<'a> {
+    pub(super) fn new(lab: &'a Lab, most: f64) -> Result<Self> {
+        Ok(Self { lab, began: Instant::now(), before: cpu_time(lab)?, most })
     }
 
     pub(super) fn elapsed(&self) -> Duration {
@@ -32,12 +32,12 @@ impl<'a> Pace<'a> {
 
     /// Returns the run's average usage so far, as a fraction of one CPU.
     pub(super) fn share(&self) -> Result<f64> {
-        let spent = spent(self.lab)?.saturating_sub(self.before);
+        let spent = cpu_time(self.lab)?.saturating_sub(self.before);
         Ok(spent.as_secs_f64() / self.elapsed().as_secs_f64())
     }
 
     /// Sleeps until the average CPU usage is within the limit, or at most until `until`.
-    pub(super) fn rest(&self, until: Instant) -> Result<()> {
+    pub(super) fn pause(&self, until: Instant) -> Result<()> {
         sleep(STEP);
         while Instant::now() < until && self.share()? > self.most {
             sleep(STEP);
@@ -47,7 +47,7 @@ impl<'a> Pace<'a> {
 }
 
 /// Returns the total CPU time of this process, its terminated children and the running agents.
-fn spent(lab: &Lab) -> Result<Duration> {
+fn cpu_time(lab: &Lab) -> Result<Duration> {
     let mut sum = Duration::ZERO;
     for who in [UsageWho::RUSAGE_SELF, UsageWho::RUSAGE_CHILDREN] {
         let usage = getrusage(who)?;
@@ -56,8 +56,8 @@ fn spent(lab: &Lab) -> Result<Duration> {
             sum += Duration::from_micros(time.tv_usec().cast_unsigned());
         }
     }
-    for host in lab.hosts().iter().filter(|host| host.agent_is_living()) {
-        sum += Usage::of_agent(host)?.ran;
+    for host in lab.hosts().iter().filter(|host| host.agent_is_running()) {
+        sum += CpuUsage::for_agent(host)?.ran;
     }
     Ok(sum)
 }

@@ -10,15 +10,15 @@ use super::socket::{self, Info};
 
 /// Maximum number of bytes awaiting an echo. At this limit, the connection stops sending. It must be below 256, the
 /// number of distinct byte values.
-const MOST_WAITING: usize = 250;
+const MAX_OUTSTANDING: usize = 250;
 /// How long to wait for an echo before starting to track the segments that the kernel sends.
 const WATCH_AFTER: Duration = Duration::from_millis(30);
 /// Maximum number of segment timestamps to keep.
-const MOST_SEGMENTS: usize = 64;
+const MAX_SEGMENTS: usize = 64;
 
 /// The reason why a connection terminated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum How {
+pub enum CloseReason {
     /// The client closed the connection, and the server closed its side in response.
     Closed,
     /// The peer reset the connection.
@@ -33,9 +33,9 @@ pub enum How {
 
 /// Describes how and when a connection terminated.
 #[derive(Clone, Debug)]
-pub struct Ended {
+pub struct Termination {
     /// The reason for the termination.
-    pub how: How,
+    pub reason: CloseReason,
     /// Time at which the client noticed the termination.
     pub at: Instant,
     /// Times at which the client's kernel sent or retransmitted segments since the last echo. At most 64 of the most
@@ -45,11 +45,11 @@ pub struct Ended {
     pub unanswered: usize,
 }
 
-impl Ended {
+impl Termination {
     /// Returns the time from the first segment sent after `healed` until the connection terminated, or zero if it
     /// terminated before any such segment was sent.
     #[must_use]
-    pub fn told_after(&self, healed: Instant) -> Duration {
+    pub fn delay_after(&self, healed: Instant) -> Duration {
         let first = self.segments.iter().find(|sent| **sent >= healed);
         first.map_or(Duration::ZERO, |first| self.at.saturating_duration_since(*first))
     }
@@ -57,7 +57,7 @@ impl Ended {
 
 /// A snapshot of one connection's state.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct ConnectionStats {
     /// The client's address and port.
     pub client: SocketAddr,
     /// Number of the host that serves the connection.
@@ -65,7 +65,7 @@ pub struct Seen {
     /// Longest wait for an echo, including any wait that is still in progress.
     pub longest_gap: Duration,
     /// How long the oldest outstanding byte has been waiting for its echo.
-    pub waits: Duration,
+    pub current_wait: Duration,
     /// Number of bytes sent.
     pub sent: u64,
     /// Number of bytes echoed.
@@ -73,10 +73,10 @@ pub struct Seen {
     /// Number of segments that the client's kernel retransmitted.
     pub retransmitted: u32,
     /// How the connection terminated, or `None` if it is still open.
-    pub ended: Option<Ended>,
+    pub ended: Option<Termination>,
 }
 
-impl fmt::Display for Seen {
+impl fmt::Display for ConnectionStats {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{} on ", self.client)?;
         match self.host {
@@ -86,7 +86,9 @@ impl fmt::Display for Seen {
         let Self { sent, answered, longest_gap, .. } = self;
         match &self.ended {
             None => write!(out, " lives")?,
-            Some(ended) => write!(out, " ended by {:?}, {} bytes unanswered", ended.how, ended.unanswered)?,
+            Some(ended) => {
+                write!(out, " ended by {:?}, {} bytes unanswered", ended.reason, ended.unanswered)?
+            }
         }
         write!(out, ", {answered} of {sent} answered, longest gap {longest_gap:?}")
     }
@@ -97,7 +99,7 @@ enum Stage {
     Connecting,
     /// Connected and waiting for the server's greeting.
     Greeting,
-    Living,
+    Established,
     /// The client has shut down its sending side.
     Closing,
     Ended,
@@ -115,17 +117,17 @@ pub(super) struct Connection {
     /// Send times of the bytes that are awaiting an echo, oldest first.
     waiting: VecDeque<Instant>,
     longest: Duration,
-    /// Longest wait for an echo since the last call to [`Connection::take_longest_lately`].
+    /// Longest wait for an echo since the last call to [`Connection::take_longest_gap`].
     longest_lately: Duration,
     segments: VecDeque<Instant>,
     info: Info,
-    ended: Option<Ended>,
+    ended: Option<Termination>,
 }
 
 impl Connection {
     /// Starts connecting in the calling thread's namespace.
-    pub(super) fn begin(client: IpAddr, server: SocketAddr, now: Instant) -> io::Result<Self> {
-        let socket = socket::begin(client, server)?;
+    pub(super) fn connect(client: IpAddr, server: SocketAddr, now: Instant) -> io::Result<Self> {
+        let socket = socket::start_connect(client, server)?;
         let client = socket.local_addr()?;
         Ok(Self {
             socket: Some(socket),
@@ -156,8 +158,8 @@ impl Connection {
         self.stage == Stage::Connecting
     }
 
-    pub(super) fn is_living(&self) -> bool {
-        self.stage == Stage::Living
+    pub(super) fn is_established(&self) -> bool {
+        self.stage == Stage::Established
     }
 
     pub(super) fn has_ended(&self) -> bool {
@@ -180,8 +182,8 @@ impl Connection {
 
     /// Sends the next byte.
     pub(super) fn send(&mut self, now: Instant) {
-        let Some(socket) = self.socket.as_mut().filter(|_| self.stage == Stage::Living) else { return };
-        if self.waiting.len() >= MOST_WAITING {
+        let Some(socket) = self.socket.as_mut().filter(|_| self.stage == Stage::Established) else { return };
+        if self.waiting.len() >= MAX_OUTSTANDING {
             return;
         }
         match socket.write(&[number(self.sent)]) {
@@ -201,7 +203,7 @@ impl Connection {
         match socket.read(&mut buffer) {
             Ok(0) => {
                 let asked = self.stage == Stage::Closing && self.waiting.is_empty();
-                self.end(if asked { How::Closed } else { How::Eof }, now);
+                self.end(if asked { CloseReason::Closed } else { CloseReason::Eof }, now);
             }
             Ok(count) => self.take(&buffer[..count], now),
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -216,11 +218,11 @@ impl Connection {
             self.note_answer(now);
             self.longest = Duration::ZERO;
             self.longest_lately = Duration::ZERO;
-            self.stage = Stage::Living;
+            self.stage = Stage::Established;
         }
         for byte in bytes {
             if self.waiting.is_empty() || *byte != number(self.answered) {
-                return self.end(How::Garbled, now);
+                return self.end(CloseReason::Garbled, now);
             }
             self.answered += 1;
             self.note_answer(now);
@@ -256,7 +258,7 @@ impl Connection {
     }
 
     fn note_segment(&mut self, at: Instant) {
-        if self.segments.len() == MOST_SEGMENTS {
+        if self.segments.len() == MAX_SEGMENTS {
             self.segments.pop_front();
         }
         self.segments.push_back(at);
@@ -265,7 +267,7 @@ impl Connection {
     /// Shuts down the client's sending side. The server then echoes the remaining bytes and closes its own side.
     pub(super) fn close(&mut self, now: Instant) {
         let Some(socket) = &self.socket else { return };
-        if self.stage == Stage::Living {
+        if self.stage == Stage::Established {
             match socket.shutdown(Shutdown::Write) {
                 Ok(()) => self.stage = Stage::Closing,
                 Err(error) => self.fail(&error, now),
@@ -275,13 +277,13 @@ impl Connection {
 
     fn fail(&mut self, error: &io::Error, now: Instant) {
         let how = match error.kind() {
-            ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => How::Reset,
-            _ => How::Error(error.raw_os_error().unwrap_or(0)),
+            ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => CloseReason::Reset,
+            _ => CloseReason::Error(error.raw_os_error().unwrap_or(0)),
         };
         self.end(how, now);
     }
 
-    fn end(&mut self, how: How, now: Instant) {
+    fn end(&mut self, reason: CloseReason, now: Instant) {
         self.lengthen(self.waits(now));
         if let Some(info) = self.socket.take().and_then(|socket| socket::info(&socket).ok()) {
             let ago = Duration::from_millis(info.last_data_sent_ms.into());
@@ -294,23 +296,23 @@ impl Connection {
         }
         self.stage = Stage::Ended;
         let segments = std::mem::take(&mut self.segments).into();
-        self.ended = Some(Ended { how, at: now, segments, unanswered: self.waiting.len() });
+        self.ended = Some(Termination { reason, at: now, segments, unanswered: self.waiting.len() });
         self.waiting.clear();
     }
 
     /// Returns the longest wait for an echo since the last call, including any wait that is still in progress.
-    pub(super) fn take_longest_lately(&mut self, now: Instant) -> Duration {
+    pub(super) fn take_longest_gap(&mut self, now: Instant) -> Duration {
         std::mem::take(&mut self.longest_lately).max(self.waits(now))
     }
 
-    pub(super) fn seen(&self, now: Instant) -> Seen {
+    pub(super) fn stats(&self, now: Instant) -> ConnectionStats {
         let latest = self.socket.as_ref().and_then(|socket| socket::info(socket).ok());
-        let waits = self.waits(now);
-        Seen {
+        let current_wait = self.waits(now);
+        ConnectionStats {
             client: self.client,
             host: self.host,
-            longest_gap: self.longest.max(waits),
-            waits,
+            longest_gap: self.longest.max(current_wait),
+            current_wait,
             sent: self.sent,
             answered: self.answered,
             retransmitted: latest.unwrap_or(self.info).retransmitted,
@@ -333,14 +335,14 @@ mod tests {
     fn reset_delay_starts_at_first_segment_after_failover() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let ended = Ended {
-            how: How::Reset,
+        let ended = Termination {
+            reason: CloseReason::Reset,
             at: at(1405),
             segments: vec![at(200), at(600), at(1400)],
             unanswered: 3,
         };
-        assert_eq!(ended.told_after(at(500)), Duration::from_millis(805));
-        assert_eq!(ended.told_after(at(1000)), Duration::from_millis(5));
-        assert_eq!(ended.told_after(at(1500)), Duration::ZERO);
+        assert_eq!(ended.delay_after(at(500)), Duration::from_millis(805));
+        assert_eq!(ended.delay_after(at(1000)), Duration::from_millis(5));
+        assert_eq!(ended.delay_after(at(1500)), Duration::ZERO);
     }
 }

@@ -14,11 +14,11 @@ use socket2::{SockRef, Type};
 
 use super::PORT;
 use crate::netns::Netns;
-use crate::numbered::{BEFORE_AGENTS, be_urgent};
+use crate::numbered::{PRIORITY_ABOVE_AGENTS, set_realtime_priority};
 use crate::server::open;
 
 /// Poll timeout in milliseconds, after which the thread checks whether it should exit.
-const LOOK_MS: u8 = 50;
+const POLL_TIMEOUT_MS: u8 = 50;
 /// Length of the listen queue. It is large because all connections of a pool may arrive at once.
 const BACKLOG: i32 = 4096;
 
@@ -54,7 +54,7 @@ impl EchoServer {
             listeners.push(TcpListener::from(listener));
         }
         let shared = Arc::new(Shared::default());
-        let serving = Serving {
+        let serving = Worker {
             number,
             epoll: Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?,
             listeners,
@@ -77,7 +77,7 @@ impl EchoServer {
 
     /// Asynchronously closes or resets all connections, as a faulty server would. This is used to test that the clients
     /// notice.
-    pub fn cut(&self, reset: bool) {
+    pub fn close_all(&self, reset: bool) {
         self.shared.cut.store(1 + u8::from(reset), Ordering::Relaxed);
     }
 }
@@ -88,7 +88,7 @@ impl Drop for EchoServer {
     }
 }
 
-struct Serving {
+struct Worker {
     number: u8,
     epoll: Epoll,
     listeners: Vec<TcpListener>,
@@ -100,30 +100,30 @@ struct Serving {
     shared: Arc<Shared>,
 }
 
-fn name_of(socket: &impl AsRawFd) -> u64 {
+fn epoll_token(socket: &impl AsRawFd) -> u64 {
     // The descriptor of an open socket is never negative.
     u64::from(socket.as_raw_fd().cast_unsigned())
 }
 
 fn readable(socket: &impl AsRawFd) -> EpollEvent {
-    EpollEvent::new(EpollFlags::EPOLLIN, name_of(socket))
+    EpollEvent::new(EpollFlags::EPOLLIN, epoll_token(socket))
 }
 
-impl Serving {
+impl Worker {
     fn serve(mut self) {
-        be_urgent(BEFORE_AGENTS);
+        set_realtime_priority(PRIORITY_ABOVE_AGENTS);
         let mut events = vec![EpollEvent::empty(); 512];
         while !self.shared.stop.load(Ordering::Relaxed) {
             // Treat an interruption by a signal as an empty list of events.
-            let count = self.epoll.wait(&mut events, LOOK_MS).unwrap_or(0);
+            let count = self.epoll.wait(&mut events, POLL_TIMEOUT_MS).unwrap_or(0);
             for event in &events[..count] {
                 let name = event.data();
-                match self.listeners.iter().position(|listener| name_of(listener) == name) {
+                match self.listeners.iter().position(|listener| epoll_token(listener) == name) {
                     Some(listener) => self.accept(listener),
-                    None => self.answer(name),
+                    None => self.echo(name),
                 }
             }
-            self.cut();
+            self.close_all();
             self.shared.open.store(self.connections.len(), Ordering::Relaxed);
         }
     }
@@ -137,12 +137,12 @@ impl Serving {
                 && (&stream).write(&[self.number]).is_ok()
                 && self.epoll.add(&stream, readable(&stream)).is_ok();
             if ready {
-                self.connections.insert(name_of(&stream), stream);
+                self.connections.insert(epoll_token(&stream), stream);
             }
         }
     }
 
-    fn answer(&mut self, name: u64) {
+    fn echo(&mut self, name: u64) {
         let mut buffer = [0; 512];
         if let Some(mut stream) = self.ended.get(&name) {
             if matches!(stream.read(&mut buffer), Ok(0) | Err(_)) {
@@ -163,7 +163,7 @@ impl Serving {
         }
     }
 
-    fn cut(&mut self) {
+    fn close_all(&mut self) {
         let how = self.shared.cut.swap(0, Ordering::Relaxed);
         if how == 0 {
             return;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::connection::{How, Seen};
+use super::connection::{CloseReason, ConnectionStats};
 
 /// A snapshot of a connection pool's state.
 #[derive(Clone, Debug)]
@@ -43,32 +43,33 @@ pub struct Report {
 const EXAMPLES: usize = 5;
 
 impl Report {
-    pub(super) fn of(all: &[Seen], patience: Duration) -> Self {
-        let ended = |wanted: fn(How) -> bool| {
-            all.iter().filter(|seen| seen.ended.as_ref().is_some_and(|ended| wanted(ended.how))).count()
+    pub(super) fn new(all: &[ConnectionStats], patience: Duration) -> Self {
+        let ended = |wanted: fn(CloseReason) -> bool| {
+            all.iter().filter(|seen| seen.ended.as_ref().is_some_and(|ended| wanted(ended.reason))).count()
         };
         let living = || all.iter().filter(|seen| seen.ended.is_none());
         let mut by_host = BTreeMap::new();
         for host in living().filter_map(|seen| seen.host) {
             *by_host.entry(host).or_default() += 1;
         }
-        let is_broken = |seen: &&Seen| {
-            seen.waits > patience || seen.ended.as_ref().is_some_and(|ended| ended.how != How::Closed)
+        let is_broken = |seen: &&ConnectionStats| {
+            seen.current_wait > patience
+                || seen.ended.as_ref().is_some_and(|ended| ended.reason != CloseReason::Closed)
         };
         Self {
             alive: living().count(),
-            stalled: living().filter(|seen| seen.waits > patience).count(),
-            closed: ended(|how| how == How::Closed),
-            reset: ended(|how| how == How::Reset),
-            eof: ended(|how| how == How::Eof),
-            garbled: ended(|how| how == How::Garbled),
-            error: ended(|how| matches!(how, How::Error(_))),
+            stalled: living().filter(|seen| seen.current_wait > patience).count(),
+            closed: ended(|how| how == CloseReason::Closed),
+            reset: ended(|how| how == CloseReason::Reset),
+            eof: ended(|how| how == CloseReason::Eof),
+            garbled: ended(|how| how == CloseReason::Garbled),
+            error: ended(|how| matches!(how, CloseReason::Error(_))),
             longest_gap: all.iter().map(|seen| seen.longest_gap).max().unwrap_or_default(),
             by_host,
             sent: all.iter().map(|seen| seen.sent).sum(),
             answered: all.iter().map(|seen| seen.answered).sum(),
             retransmitted: all.iter().map(|seen| u64::from(seen.retransmitted)).sum(),
-            broken: all.iter().filter(is_broken).take(EXAMPLES).map(Seen::to_string).collect(),
+            broken: all.iter().filter(is_broken).take(EXAMPLES).map(ConnectionStats::to_string).collect(),
         }
     }
 

@@ -12,7 +12,7 @@ use socket2::{Domain, Socket, Type};
 
 /// Starts a non-blocking connect from `client`, in the calling thread's namespace. The socket becomes writable once the
 /// attempt has succeeded or failed.
-pub(super) fn begin(client: IpAddr, server: SocketAddr) -> io::Result<TcpStream> {
+pub(super) fn start_connect(client: IpAddr, server: SocketAddr) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(server), Type::STREAM.nonblocking().cloexec(), None)?;
     socket.set_tcp_nodelay(true)?;
     socket.bind(&SocketAddr::new(client, 0).into())?;
@@ -59,7 +59,7 @@ pub(super) fn info(socket: &impl AsFd) -> io::Result<Info> {
 }
 
 /// Raises the open file limit to allow for the given number of additional sockets.
-pub(super) fn make_room(sockets: usize) -> Result<()> {
+pub(super) fn raise_file_limit(sockets: usize) -> Result<()> {
     // The process also has other files open, such as DNS server logs, captures and the labs of concurrent tests.
     let wanted = u64::try_from(sockets)? + 2048;
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;

@@ -8,19 +8,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use super::connection::How;
-use super::{Arrivals, Crowd, Load, Newcomers, Phase, Report};
+use super::connection::CloseReason;
+use super::{AttemptLog, ConnectionGenerator, ConnectionPool, Load, Phase, Report};
 use crate::dns::{Counts, Dnsperf};
 use crate::lab::{Lab, Plan};
-use crate::moves::{Done, Kind, Move, Operator, Script};
+use crate::moves::{CompletedOperation, Kind, Operation, Operator, Script};
 
 /// Timeout for a disrupted connection to recover, after which it counts as broken. It is generous because a connection
 /// that has lost its segments for a second backs off for another second.
-const MEND: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Quiet period after each operation, so that its row includes connections that were disrupted at the very end of it.
-const CALM: Duration = Duration::from_millis(300);
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
 /// Time within which a connection to a failed host must be reset.
-const TOLD: Duration = Duration::from_secs(1);
+const RESET_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The traffic to generate during a scenario.
 #[derive(Clone, Copy, Debug)]
@@ -37,13 +37,13 @@ pub struct Traffic {
 #[derive(Clone, Debug)]
 pub struct Row {
     /// The operation that was run.
-    pub done: Done,
+    pub done: CompletedOperation,
     /// Number of connections that the operation broke.
     pub broken: usize,
     /// Longest wait for an echo on any connection.
     pub longest_gap: Duration,
     /// The connections that were opened during the operation.
-    pub newcomers: Arrivals,
+    pub newcomers: AttemptLog,
     /// State of the long-lived connections after the operation.
     pub report: Report,
 }
@@ -54,11 +54,11 @@ impl Row {
     ///
     /// # Errors
     /// Returns an error that describes the affected connections.
-    pub fn ensure_unnoticed(&self) -> Result<()> {
-        let when = self.done.what.to_string();
+    pub fn ensure_no_disruption(&self) -> Result<()> {
+        let when = self.done.operation.to_string();
         ensure!(self.broken == 0, "{when}: {} connections were broken: {}", self.broken, self.report);
-        if self.done.what.kind().is_planned() {
-            self.newcomers.ensure_at_once(&when)
+        if self.done.operation.kind().is_planned() {
+            self.newcomers.ensure_no_retransmissions(&when)
         } else {
             self.newcomers.ensure_served(&when)
         }
@@ -68,11 +68,11 @@ impl Row {
 impl fmt::Display for Row {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = |span: Duration| span.as_secs_f64() * 1e3;
-        let (what, come) = (self.done.what.to_string(), &self.newcomers);
+        let (what, come) = (self.done.operation.to_string(), &self.newcomers);
         write!(
             out,
             "{what:<32} {:>7.0} {:>6} {:>7.1}",
-            ms(self.done.took()),
+            ms(self.done.duration()),
             self.broken,
             ms(self.longest_gap)
         )?;
@@ -82,7 +82,7 @@ impl fmt::Display for Row {
 }
 
 /// Column headers for a table of [`Row`] values.
-pub const HEADS: &str =
+pub const COLUMN_HEADERS: &str =
     "operation                        took ms broken  gap ms    new failed resent  connect    echo";
 
 /// Builds a cluster from `plan` and runs the script's operations on it under the given traffic. Calls `look` with the
@@ -90,7 +90,7 @@ pub const HEADS: &str =
 ///
 /// # Errors
 /// Returns an error if an operation or `look` fails. The state of every host is then printed.
-pub fn moves(
+pub fn run_operations(
     plan: &Plan,
     script: &Script,
     traffic: Traffic,
@@ -98,19 +98,19 @@ pub fn moves(
 ) -> Result<Report> {
     let lab = Lab::build(plan)?;
     let mut operator = Operator::prepare(&lab, script.seed)?;
-    let (crowd, newcomers) = under_way(&lab, traffic)?;
+    let (crowd, newcomers) = start_traffic(&lab, traffic)?;
     let mut broken = 0;
     for what in &script.moves {
         let from = Instant::now();
         // Discard the gaps from before the operation.
         let _ = crowd.take_longest_gap();
-        let done = operator.make(*what, Some(&crowd))?;
-        sleep(CALM);
+        let done = operator.perform(*what, Some(&crowd))?;
+        sleep(QUIET_PERIOD);
         let to = Instant::now();
         // A stalled connection must recover within this time, or it counts as broken.
-        let _ = crowd.wait_unbroken("after a move", MEND);
+        let _ = crowd.wait_unbroken("after a move", RECOVERY_TIMEOUT);
         let report = crowd.report();
-        let newcomers = newcomers.until(to)?.between(from, to);
+        let newcomers = newcomers.wait_until(to)?.between(from, to);
         let lost = report.lost() + report.stalled;
         let longest_gap = crowd.take_longest_gap();
         let row = Row { done, broken: lost.saturating_sub(broken), longest_gap, newcomers, report };
@@ -126,28 +126,29 @@ pub fn moves(
 }
 
 /// Starts the servers and agents of a lab, then starts the traffic and lets it run briefly.
-fn under_way(lab: &Lab, traffic: Traffic) -> Result<(Crowd, Newcomers)> {
-    lab.start_echoes()?;
+fn start_traffic(lab: &Lab, traffic: Traffic) -> Result<(ConnectionPool, ConnectionGenerator)> {
+    lab.start_echo_servers()?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    acquaint(lab)?;
-    let crowd = Crowd::open_with(lab.clients(), traffic.load)?;
-    let newcomers = Newcomers::start(lab.clients(), traffic.newcomers, traffic.seed)?;
-    sleep(CALM);
+    warm_up(lab)?;
+    let crowd = ConnectionPool::open_with(lab.clients(), traffic.load)?;
+    let newcomers = ConnectionGenerator::start(lab.clients(), traffic.newcomers, traffic.seed)?;
+    sleep(QUIET_PERIOD);
     Ok((crowd, newcomers))
 }
 
 /// Opens a few connections as a warm-up. The first packets between two machines are delayed or lost until they have
 /// resolved each other's addresses, and that must not be attributed to an operation.
-fn acquaint(lab: &Lab) -> Result<()> {
-    let crowd = Crowd::open_with(lab.clients(), Load { addresses: 100, ..Load::of(200) })?;
-    sleep(CALM);
+fn warm_up(lab: &Lab) -> Result<()> {
+    let crowd =
+        ConnectionPool::open_with(lab.clients(), Load { addresses: 100, ..Load::with_connections(200) })?;
+    sleep(QUIET_PERIOD);
     crowd.close().map(drop)
 }
 
 /// The effects of a host failure on TCP connections.
 #[derive(Clone, Debug)]
-pub struct Death {
+pub struct FailoverReport {
     /// Number of connections that the failed host had.
     pub had: usize,
     /// How many of those came from clients that also had a connection to another host. For these, the new owner cannot
@@ -156,40 +157,40 @@ pub struct Death {
     /// Number of the failed host's connections whose clients received a reset.
     pub reset: usize,
     /// Time from the failure until the other hosts had taken over its slices.
-    pub healed_after: Duration,
+    pub failover_time: Duration,
     /// Longest time from the first segment sent after the failover until the reset.
-    pub slowest_told: Duration,
+    pub slowest_reset_after_failover: Duration,
     /// Number of clients that waited more than a second for that reset, because one of their segments arrived while
     /// slices were still moving.
-    pub told_late: usize,
+    pub late_resets: usize,
     /// Longest time from the failure until the reset. This includes TCP's retransmission backoff.
     pub slowest_reset: Duration,
     /// Number of broken connections on other hosts.
     pub others_broken: usize,
     /// The connections that were opened after the failover.
-    pub newcomers: Arrivals,
+    pub newcomers: AttemptLog,
 }
 
-impl Death {
+impl FailoverReport {
     /// Checks that every client of the failed host received a reset, that at most `late` of them received it late, and
     /// that no other connection was broken.
     ///
     /// # Errors
     /// Returns an error that includes the measurements.
-    pub fn ensure_told(&self, late: usize) -> Result<()> {
+    pub fn ensure_clients_reset(&self, late: usize) -> Result<()> {
         ensure!(self.had > 0, "the host had no connections: {self}");
         ensure!(self.others_broken == 0, "connections of other hosts were broken: {self}");
         ensure!(self.reset == self.had, "not every client got a reset: {self}");
-        ensure!(self.told_late <= late, "{} clients got their reset late: {self}", self.told_late);
+        ensure!(self.late_resets <= late, "{} clients got their reset late: {self}", self.late_resets);
         self.newcomers.ensure_served("after the failover")
     }
 }
 
-impl fmt::Display for Death {
+impl fmt::Display for FailoverReport {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { had, entangled, reset, others_broken, .. } = self;
-        let seconds =
-            [self.healed_after, self.slowest_told, self.slowest_reset].map(|span| span.as_secs_f64());
+        let seconds = [self.failover_time, self.slowest_reset_after_failover, self.slowest_reset]
+            .map(|span| span.as_secs_f64());
         let [healed, told, after_death] = seconds;
         write!(
             out,
@@ -211,17 +212,17 @@ impl fmt::Display for Death {
 /// # Errors
 /// Returns an error if an operation fails, the other hosts do not take over the failed host's slices, or its
 /// connections do not terminate within 30 seconds.
-pub fn death(plan: &Plan, before: &[Move], traffic: Traffic) -> Result<Death> {
+pub fn run_host_failure(plan: &Plan, before: &[Operation], traffic: Traffic) -> Result<FailoverReport> {
     const VICTIM: u8 = 2;
     let lab = Lab::build(plan)?;
     let mut operator = Operator::prepare(&lab, traffic.seed)?;
-    let (crowd, newcomers) = under_way(&lab, traffic)?;
+    let (crowd, newcomers) = start_traffic(&lab, traffic)?;
     let mut crowds = vec![crowd];
     for what in before {
-        operator.make(*what, None)?;
-        crowds.push(Crowd::open_with(lab.clients(), traffic.load)?);
+        operator.perform(*what, None)?;
+        crowds.push(ConnectionPool::open_with(lab.clients(), traffic.load)?);
     }
-    let all = || crowds.iter().flat_map(Crowd::connections);
+    let all = || crowds.iter().flat_map(ConnectionPool::connections);
     let elsewhere = |ip: IpAddr| all().any(|other| other.client.ip() == ip && other.host != Some(VICTIM));
     let entangled = all().filter(|one| one.host == Some(VICTIM) && elsewhere(one.client.ip())).count();
     let died = Instant::now();
@@ -229,54 +230,59 @@ pub fn death(plan: &Plan, before: &[Move], traffic: Traffic) -> Result<Death> {
     lab.wait_settled()?;
     let healed = Instant::now();
     let of_victim = || all().filter(|one| one.host == Some(VICTIM));
-    lab.wait_until("every client of the failed host has got a reset", MEND, || {
+    lab.wait_until("every client of the failed host has got a reset", RECOVERY_TIMEOUT, || {
         Ok(of_victim().all(|one| one.ended.is_some()))
     })?;
     // Restarting an agent discards what it has learned about other hosts' connections.
-    for host in lab.hosts().iter().filter(|host| host.agent_is_living()) {
+    for host in lab.hosts().iter().filter(|host| host.agent_is_running()) {
         let ended = host.onemac(&["restart"])?;
         ensure!(ended.code == 0, "{} cannot be restarted: {}", host.name(), ended.stderr);
         lab.wait_settled()?;
     }
     // After this delay, any disruption to the other hosts' connections will have become visible.
-    sleep(CALM);
+    sleep(QUIET_PERIOD);
     for crowd in &crowds {
-        let _ = crowd.wait_unbroken("after the failover", MEND);
+        let _ = crowd.wait_unbroken("after the failover", RECOVERY_TIMEOUT);
     }
     let victims: Vec<_> = of_victim().filter_map(|one| one.ended).collect();
-    let resets = || victims.iter().filter(|ended| ended.how == How::Reset);
-    let broken: usize = crowds.iter().map(Crowd::report).map(|report| report.lost() + report.stalled).sum();
+    let resets = || victims.iter().filter(|ended| ended.reason == CloseReason::Reset);
+    let broken: usize =
+        crowds.iter().map(ConnectionPool::report).map(|report| report.lost() + report.stalled).sum();
     let to = Instant::now();
-    Ok(Death {
+    Ok(FailoverReport {
         had: victims.len(),
         entangled,
         reset: resets().count(),
-        healed_after: healed - died,
-        told_late: victims.iter().filter(|ended| ended.told_after(healed) > TOLD).count(),
-        slowest_told: victims.iter().map(|ended| ended.told_after(healed)).max().unwrap_or_default(),
+        failover_time: healed - died,
+        late_resets: victims.iter().filter(|ended| ended.delay_after(healed) > RESET_DEADLINE).count(),
+        slowest_reset_after_failover: victims
+            .iter()
+            .map(|ended| ended.delay_after(healed))
+            .max()
+            .unwrap_or_default(),
         slowest_reset: resets()
             .map(|ended| ended.at.saturating_duration_since(died))
             .max()
             .unwrap_or_default(),
         others_broken: broken.saturating_sub(victims.len()),
-        newcomers: newcomers.until(to)?.between(healed, to),
+        newcomers: newcomers.wait_until(to)?.between(healed, to),
     })
 }
 
 /// The effects of one operation on DNS queries.
 #[derive(Clone, Copy, Debug)]
-pub struct Queries {
+pub struct QueryReport {
     /// The operation that was run.
-    pub done: Done,
+    pub done: CompletedOperation,
     /// dnsperf's statistics, from just before the operation until just after it.
     pub counts: Counts,
 }
 
-impl Queries {
+impl QueryReport {
     /// Returns whether the operation must not lose any queries.
     #[must_use]
     pub fn must_be_lossless(&self) -> bool {
-        matches!(self.done.what.kind(), Kind::Drain | Kind::Resume | Kind::Weight | Kind::Reload)
+        matches!(self.done.operation.kind(), Kind::Drain | Kind::Resume | Kind::Weight | Kind::Reload)
     }
 }
 
@@ -286,12 +292,12 @@ impl Queries {
 ///
 /// # Errors
 /// Returns an error if an operation or a callback fails. The state of every host is then printed.
-pub fn queries(
+pub fn run_queries(
     plan: &Plan,
     script: &Script,
     per_second: u32,
     calm: impl FnOnce(Counts) -> Result<()>,
-    mut look: impl FnMut(&Queries) -> Result<()>,
+    mut look: impl FnMut(&QueryReport) -> Result<()>,
 ) -> Result<()> {
     let lab = Lab::build(plan)?;
     let mut operator = Operator::prepare(&lab, script.seed)?;
@@ -301,15 +307,15 @@ pub fn queries(
     // Warm up first, because the first packets between machines get lost. See `acquaint`.
     Dnsperf::start(&lab, per_second / 10)?.stop()?;
     let undisturbed = Dnsperf::start(&lab, per_second)?;
-    sleep(CALM);
+    sleep(QUIET_PERIOD);
     calm(undisturbed.stop()?)?;
     for what in &script.moves {
         let perf = Dnsperf::start(&lab, per_second)?;
-        sleep(CALM);
-        let done = operator.make(*what, None)?;
-        sleep(CALM);
+        sleep(QUIET_PERIOD);
+        let done = operator.perform(*what, None)?;
+        sleep(QUIET_PERIOD);
         let counts = perf.stop()?;
-        look(&Queries { done, counts }).inspect_err(|_| eprintln!("{}", lab.report()))?;
+        look(&QueryReport { done, counts }).inspect_err(|_| eprintln!("{}", lab.report()))?;
     }
     Ok(())
 }

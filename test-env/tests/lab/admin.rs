@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::dns::{Prober, Watch};
-use onemac_test_env::tcp::{Crowd, Load};
-use onemac_test_env::{Definition, Host, Lab, Plan, Surroundings, owned_slices, run};
+use onemac_test_env::tcp::{ConnectionPool, Load};
+use onemac_test_env::{AgentOptions, ClusterConfig, Host, Lab, Plan, owned_slices, run};
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -17,32 +17,37 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const GAP: Duration = Duration::from_secs(5);
 /// Lease for tests in which a restart must complete before the lease expires. On a busy machine, a debug build of the
 /// agent takes a second to start.
-const OUTLASTS_A_START: &str = "3s";
+const RESTART_LEASE: &str = "3s";
 
-fn ask(lab: &Lab) -> Result<Watch> {
+fn start_probing(lab: &Lab) -> Result<Watch> {
     Prober::new(lab.clients(), 40, 0).watch(Duration::from_millis(200))
 }
 
-fn crowd(lab: &Lab) -> Result<Crowd> {
-    let load = Load { only_v4: true, addresses: 60, patience: Duration::from_secs(20), ..Load::of(60) };
-    Crowd::open_with(lab.clients(), load)
+fn open_connections(lab: &Lab) -> Result<ConnectionPool> {
+    let load = Load {
+        only_v4: true,
+        addresses: 60,
+        stall_timeout: Duration::from_secs(20),
+        ..Load::with_connections(60)
+    };
+    ConnectionPool::open_with(lab.clients(), load)
 }
 
 /// Starts a cluster with a nameserver and an echo server on each host.
-fn serving(hosts: u8) -> Result<Lab> {
-    serving_by(&Plan::hosts(hosts))
+fn start_cluster(hosts: u8) -> Result<Lab> {
+    start_cluster_with(&Plan::hosts(hosts))
 }
 
-fn serving_by(plan: &Plan) -> Result<Lab> {
+fn start_cluster_with(plan: &Plan) -> Result<Lab> {
     let lab = Lab::build(plan)?;
     lab.start_nameservers()?;
-    lab.start_echoes()?;
+    lab.start_echo_servers()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     Ok(lab)
 }
 
-fn says(host: &Host, code: i32, arguments: &[&str], words: &[&str]) -> Result<()> {
+fn ensure_output(host: &Host, code: i32, arguments: &[&str], words: &[&str]) -> Result<()> {
     let ended = host.onemac(arguments)?;
     let said = format!("{}{}", ended.stdout, ended.stderr);
     ensure!(ended.code == code, "{arguments:?} ended with {:?} and said:\n{said}", ended.code);
@@ -65,18 +70,18 @@ fn wait_for(lab: &Lab, what: &str, mut condition: impl FnMut() -> Result<bool>) 
 }
 
 /// Returns the configuration with only the named hosts.
-fn only(lab: &Lab, names: &[&str]) -> Definition {
-    let mut definition = lab.definition().clone();
-    definition.hosts.retain(|host| names.contains(&host.name.as_str()));
-    definition
+fn config_with_hosts(lab: &Lab, names: &[&str]) -> ClusterConfig {
+    let mut config = lab.config().clone();
+    config.hosts.retain(|host| names.contains(&host.name.as_str()));
+    config
 }
 
 /// Fails if a client got duplicate replies or waited longer than `gap`.
 fn ensure_served(watch: Watch, what: &str, gap: Duration) -> Result<()> {
     let from = watch.started();
     let log = watch.stop()?;
-    log.ensure_never_twice(what)?;
-    let (silence, client) = log.longest_silence(from, Instant::now()).context("nobody asked")?;
+    log.ensure_no_duplicates(what)?;
+    let (silence, client) = log.longest_outage(from, Instant::now()).context("nobody asked")?;
     ensure!(
         silence < gap,
         "{what}: {client} waited for {silence:?}; {} of {} lost",
@@ -89,15 +94,15 @@ fn ensure_served(watch: Watch, what: &str, gap: Duration) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn host_with_stale_config_waits() -> Result<()> {
-    let lab = serving(3)?;
+    let lab = start_cluster(3)?;
     let third = lab.host(3);
     ensure!(third.stop_agent()?.success());
     wait_for(&lab, "two hosts to share", || Ok(owns(lab.host(1)) + owns(lab.host(2)) == 1024))?;
     for vip in [None, Some(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 99)))] {
-        let mut old = only(&lab, &["h3"]);
+        let mut old = config_with_hosts(&lab, &["h3"]);
         old.vips = vip.map_or(old.vips, |vip| vec![vip]);
-        third.write_definition(&old)?;
-        let (crowd, watch) = (crowd(&lab)?, ask(&lab)?);
+        third.write_config(&old)?;
+        let (crowd, watch) = (open_connections(&lab)?, start_probing(&lab)?);
         third.start_agent()?;
         wait_for(&lab, "h3 to say why it waits", || {
             let said = problems(third)?;
@@ -110,7 +115,7 @@ fn host_with_stale_config_waits() -> Result<()> {
         crowd.wait_unbroken("an old file on h3", PATIENCE)?;
         ensure!(third.stop_agent()?.success());
     }
-    third.write_definition(lab.definition())?;
+    third.write_config(lab.config())?;
     third.start_agent()?;
     lab.wait_settled().map(drop)
 }
@@ -122,12 +127,12 @@ fn retired_machine_does_not_disrupt_cluster() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(4))?;
     lab.start_nameservers()?;
     for (host, names) in [(1, ["h1", "h2"]), (2, ["h1", "h2"]), (3, ["h3", "h4"]), (4, ["h3", "h4"])] {
-        lab.host(host).write_definition(&only(&lab, &names))?;
+        lab.host(host).write_config(&config_with_hosts(&lab, &names))?;
     }
     lab.host(3).start_agent()?;
     lab.host(4).start_agent()?;
     wait_for(&lab, "the new machines to serve", || Ok(owns(lab.host(3)) + owns(lab.host(4)) == 1024))?;
-    let watch = ask(&lab)?;
+    let watch = start_probing(&lab)?;
     lab.host(1).start_agent()?;
     wait_for(&lab, "it to say why it waits", || Ok(problems(lab.host(1))?.contains("h3, h4")))?;
     thread::sleep(GAP);
@@ -140,12 +145,12 @@ fn retired_machine_does_not_disrupt_cluster() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn rolling_restart_with_incompatible_config() -> Result<()> {
-    let lab = serving(3)?;
-    let watch = ask(&lab)?;
-    let mut other = lab.definition().clone();
+    let lab = start_cluster(3)?;
+    let watch = start_probing(&lab)?;
+    let mut other = lab.config().clone();
     other.slices = 512;
     for host in lab.hosts() {
-        host.write_definition(&other)?;
+        host.write_config(&other)?;
         ensure!(host.stop_agent()?.success());
         host.start_agent()?;
         thread::sleep(Duration::from_secs(3));
@@ -159,9 +164,9 @@ fn rolling_restart_with_incompatible_config() -> Result<()> {
 fn cluster_recovers_when_stale_host_boots_first() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3))?;
     lab.start_nameservers()?;
-    let mut old = lab.definition().clone();
+    let mut old = lab.config().clone();
     old.vips = vec![IpAddr::V4(Ipv4Addr::new(192, 0, 2, 99))];
-    lab.host(3).write_definition(&old)?;
+    lab.host(3).write_config(&old)?;
     lab.host(3).start_agent()?;
     wait_for(&lab, "h3 to serve", || Ok(owns(lab.host(3)) == 1024))?;
     lab.host(1).start_agent()?;
@@ -169,14 +174,14 @@ fn cluster_recovers_when_stale_host_boots_first() -> Result<()> {
     wait_for(&lab, "the right file to win", || {
         Ok(owns(lab.host(1)) + owns(lab.host(2)) == 1024 && owns(lab.host(3)) == 0)
     })?;
-    Prober::new(lab.clients(), 40, 40).udp()?.ensure_once("after the power cut")
+    Prober::new(lab.clients(), 40, 40).udp()?.ensure_answered_once("after the power cut")
 }
 
 #[test]
 #[ignore = "needs root"]
 fn simultaneous_restart_keeps_connections() -> Result<()> {
-    let lab = serving_by(&Plan::hosts(3).lease(OUTLASTS_A_START))?;
-    let (crowd, watch) = (crowd(&lab)?, ask(&lab)?);
+    let lab = start_cluster_with(&Plan::hosts(3).lease(RESTART_LEASE))?;
+    let (crowd, watch) = (open_connections(&lab)?, start_probing(&lab)?);
     lab.hosts().iter().try_for_each(|host| host.signal_agent(Signal::SIGTERM))?;
     for host in lab.hosts() {
         ensure!(host.wait_agent_exit(PATIENCE)?.success(), "{}", host.agent_log(20));
@@ -190,10 +195,10 @@ fn simultaneous_restart_keeps_connections() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn restart_of_last_live_host_keeps_connections() -> Result<()> {
-    let lab = serving(2)?;
+    let lab = start_cluster(2)?;
     lab.host(2).kill_agent();
     wait_for(&lab, "h1 to serve all", || Ok(owns(lab.host(1)) == 1024))?;
-    let crowd = crowd(&lab)?;
+    let crowd = open_connections(&lab)?;
     let began = Instant::now();
     ensure!(lab.host(1).stop_agent()?.success());
     ensure!(began.elapsed() < Duration::from_secs(15), "it waited for {:?}", began.elapsed());
@@ -207,9 +212,9 @@ fn restart_of_last_live_host_keeps_connections() -> Result<()> {
 fn rejects_reload_that_would_cause_an_outage() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(4))?;
     lab.start_nameservers()?;
-    let (old, new) = (only(&lab, &["h1", "h2"]), only(&lab, &["h3", "h4"]));
-    let write = |numbers: &[usize], definition: &Definition| {
-        numbers.iter().try_for_each(|number| lab.host(*number).write_definition(definition))
+    let (old, new) = (config_with_hosts(&lab, &["h1", "h2"]), config_with_hosts(&lab, &["h3", "h4"]));
+    let write = |numbers: &[usize], config: &ClusterConfig| {
+        numbers.iter().try_for_each(|number| lab.host(*number).write_config(config))
     };
     write(&[1, 2], &old)?;
     write(&[3, 4], &new)?;
@@ -220,10 +225,10 @@ fn rejects_reload_that_would_cause_an_outage() -> Result<()> {
         owned[0] + owned[1] == 1024 && !owned.contains(&0)
     };
     wait_for(&lab, "the old hosts to serve", || Ok(all(1, 2)))?;
-    let watch = ask(&lab)?;
+    let watch = start_probing(&lab)?;
     write(&[1, 2], &new)?;
     for host in [1, 2] {
-        says(lab.host(host), 1, &["reload"], &["no host would serve", "h3, h4", "--force"])?;
+        ensure_output(lab.host(host), 1, &["reload"], &["no host would serve", "h3, h4", "--force"])?;
     }
     thread::sleep(Duration::from_secs(2));
     ensure!(all(1, 2), "half a refusal");
@@ -235,7 +240,7 @@ fn rejects_reload_that_would_cause_an_outage() -> Result<()> {
         Ok(problems(lab.host(1))?.contains("h3") && problems(lab.host(2))?.contains("h3"))
     })?;
     for host in [1, 2] {
-        says(lab.host(host), 0, &["reload"], &["will leave"])?;
+        ensure_output(lab.host(host), 0, &["reload"], &["will leave"])?;
     }
     wait_for(&lab, "the new hosts to serve", || Ok(all(3, 4)))?;
     ensure_served(watch, "a move to new machines", GAP)
@@ -245,15 +250,15 @@ fn rejects_reload_that_would_cause_an_outage() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn hostname_change_keeps_host_identity() -> Result<()> {
-    let lab = serving_by(&Plan::hosts(2).lease(OUTLASTS_A_START))?;
+    let lab = start_cluster_with(&Plan::hosts(2).lease(RESTART_LEASE))?;
     let host = lab.host(2);
     ensure!(host.stop_agent()?.success());
-    host.start_agent_in(Surroundings { by_machine_name: true, ..Surroundings::default() })?;
+    host.start_agent_with(AgentOptions { by_machine_name: true, ..AgentOptions::default() })?;
     lab.wait_settled()?;
-    let (connections, run_before) = (crowd(&lab)?, host.status()?["run"].clone());
+    let (connections, run_before) = (open_connections(&lab)?, host.status()?["run"].clone());
     let agent = host.agent_pid().context("no agent runs")?.to_string();
     run("nsenter", &["--uts", "--target", &agent, "hostname", "h1"])?;
-    says(host, 0, &["restart"], &[])?;
+    ensure_output(host, 0, &["restart"], &[])?;
     let status = host.status()?;
     ensure!(status["host"] == "h2" && status["run"] != run_before, "{status}");
     lab.wait_settled()?;
@@ -264,14 +269,19 @@ fn hostname_change_keeps_host_identity() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn apply_restores_accidentally_removed_host() -> Result<()> {
-    let lab = serving(3)?;
-    let (connections, file) = (crowd(&lab)?, lab.host(1).definition_path().display().to_string());
-    lab.host(1).write_definition(&only(&lab, &["h1", "h2"]))?;
-    says(lab.host(1), 0, &["apply", &file], &["removed hosts: h3", "is active"])?;
+    let lab = start_cluster(3)?;
+    let (connections, file) = (open_connections(&lab)?, lab.host(1).config_path().display().to_string());
+    lab.host(1).write_config(&config_with_hosts(&lab, &["h1", "h2"]))?;
+    ensure_output(lab.host(1), 0, &["apply", &file], &["removed hosts: h3", "is active"])?;
     // Simulate an unfinished local edit of h2's config file.
-    lab.host(2).write_definition(&only(&lab, &["h2"]))?;
-    lab.host(1).write_definition(lab.definition())?;
-    says(lab.host(1), 0, &["apply", &file], &["h3: ", "h2: the config file had local edits", "is active"])?;
+    lab.host(2).write_config(&config_with_hosts(&lab, &["h2"]))?;
+    lab.host(1).write_config(lab.config())?;
+    ensure_output(
+        lab.host(1),
+        0,
+        &["apply", &file],
+        &["h3: ", "h2: the config file had local edits", "is active"],
+    )?;
     lab.wait_settled()?;
     ensure!(owns(lab.host(3)) > 0);
     connections.wait_unbroken("out and in", PATIENCE)
@@ -280,11 +290,11 @@ fn apply_restores_accidentally_removed_host() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn drained_host_serves_as_last_resort() -> Result<()> {
-    let lab = serving(2)?;
+    let lab = start_cluster(2)?;
     let (one, two) = (lab.host(1), lab.host(2));
-    says(one, 0, &["drain"], &["h1"])?;
+    ensure_output(one, 0, &["drain"], &["h1"])?;
     wait_for(&lab, "h2 to serve all", || Ok(owns(two) == 1024))?;
-    let watch = ask(&lab)?;
+    let watch = start_probing(&lab)?;
     two.kill_agent();
     wait_for(&lab, "h1 to serve all", || Ok(owns(one) == 1024))?;
     ensure!(problems(one)?.contains("last-resort"), "{}", one.status()?);
@@ -296,8 +306,8 @@ fn drained_host_serves_as_last_resort() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn concurrent_drains_and_reload_cause_no_outage() -> Result<()> {
-    let lab = serving(2)?;
-    let watch = ask(&lab)?;
+    let lab = start_cluster(2)?;
+    let watch = start_probing(&lab)?;
     let both = || owns(lab.host(1)) + owns(lab.host(2)) == 1024;
     thread::scope(|scope| {
         let drains = lab.hosts().iter().map(|host| scope.spawn(|| host.onemac(&["drain"])));
@@ -305,14 +315,14 @@ fn concurrent_drains_and_reload_cause_no_outage() -> Result<()> {
     });
     thread::sleep(Duration::from_secs(2));
     ensure!(both(), "{}\n{}", lab.host(1).status()?, lab.host(2).status()?);
-    lab.hosts().iter().try_for_each(|host| says(host, 0, &["resume"], &[]))?;
+    lab.hosts().iter().try_for_each(|host| ensure_output(host, 0, &["resume"], &[]))?;
     // h2 refuses to drain until it learns that h1 is serving again.
     wait_for(&lab, "h2 to be drained", || Ok(lab.host(2).onemac(&["drain"])?.code == 0))?;
-    let mut idle = lab.definition().clone();
+    let mut idle = lab.config().clone();
     idle.hosts[0].weight = 0;
     for host in lab.hosts() {
-        host.write_definition(&idle)?;
-        says(host, 0, &["reload"], &[])?;
+        host.write_config(&idle)?;
+        ensure_output(host, 0, &["reload"], &[])?;
     }
     let weight = |status: &Value| status["hosts"][0]["weight"] == 0;
     wait_for(&lab, "the new weights", || Ok(weight(&lab.host(2).status()?) && both()))?;
@@ -326,29 +336,29 @@ fn concurrent_drains_and_reload_cause_no_outage() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn host_local_settings_may_differ() -> Result<()> {
-    let lab = Lab::build(&Plan::hosts(3).lease(OUTLASTS_A_START))?;
+    let lab = Lab::build(&Plan::hosts(3).lease(RESTART_LEASE))?;
     lab.start_nameservers()?;
     let own = "metrics: { listen: \"127.0.0.1:9946\" }\n";
     let write = |host: &Host, own: &str, weight: u32| {
-        let mut definition = lab.definition().clone();
-        definition.hosts[0].weight = weight;
-        definition.more = own.to_owned();
-        host.write_definition(&definition)
+        let mut config = lab.config().clone();
+        config.hosts[0].weight = weight;
+        config.more = own.to_owned();
+        host.write_config(&config)
     };
     write(lab.host(2), own, 1)?;
     lab.start_agents()?;
     lab.wait_settled()?;
 
     // A change to host-local settings takes effect immediately.
-    let watch = ask(&lab)?;
+    let watch = start_probing(&lab)?;
     write(lab.host(1), own, 1)?;
-    says(lab.host(1), 0, &["reload"], &["is active", "only metrics has changed"])?;
+    ensure_output(lab.host(1), 0, &["reload"], &["is active", "only metrics has changed"])?;
     let lives = lab.hosts().iter().map(Host::incarnation).collect::<Result<Vec<_>>>()?;
-    says(lab.host(1), 0, &["restart"], &["without interrupting traffic"])?;
+    ensure_output(lab.host(1), 0, &["restart"], &["without interrupting traffic"])?;
     let heavier = || Ok(lab.hosts().iter().map(owns).eq([512, 256, 256]));
     for (host, own) in lab.hosts().iter().zip([own, own, ""]) {
         write(host, own, 2)?;
-        says(host, 0, &["reload"], &[])?;
+        ensure_output(host, 0, &["reload"], &[])?;
     }
     wait_for(&lab, "the new weight", heavier)?;
 

@@ -87,7 +87,7 @@ fn announce(host: &Host, dir: &std::path::Path) -> Result<Process> {
 #[ignore = "needs root"]
 fn anycast_route_is_withdrawn_when_cluster_stops_serving() -> Result<()> {
     let mut plan = Plan::hosts(2);
-    plan.definition.vips.push(ANYCAST.into());
+    plan.config.vips.push(ANYCAST.into());
     let labs = (Lab::start(&plan)?, Lab::start(&plan)?);
     let between = Netns::create(&format!("{}between", labs.0.prefix()))?;
     between.sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv4.conf.all.rp_filter", "0")])?;
@@ -112,7 +112,7 @@ fn anycast_route_is_withdrawn_when_cluster_stops_serving() -> Result<()> {
             let (at, words) =
                 (format!("@{ANYCAST}"), ["example.org", "TXT", "+short", "+timeout=1", "+retry=0"]);
             let mut kdig = between.command("kdig");
-            let said = command::finish(kdig.args(["-b", CLIENT, &at]).args(words))?;
+            let said = command::run_command(kdig.args(["-b", CLIENT, &at]).args(words))?;
             ensure!(said.contains(name), "{said}; {}", between.run("ip", &["route"])?);
             Ok(true)
         })

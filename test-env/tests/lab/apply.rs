@@ -10,12 +10,12 @@ use onemac_test_env::{Lab, Plan, binary};
 #[ignore = "needs root"]
 fn apply_is_atomic_across_hosts() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
-    let former = fs::read_to_string(lab.host(2).definition_path())?;
-    let mut definition = lab.definition().clone();
-    definition.hosts[1].weight = 3;
+    let former = fs::read_to_string(lab.host(2).config_path())?;
+    let mut config = lab.config().clone();
+    config.hosts[1].weight = 3;
     let file = lab.dir().join("new.yaml");
     let path = file.display().to_string();
-    fs::write(&file, definition.to_string())?;
+    fs::write(&file, config.to_string())?;
     let applied = lab.host(1).onemac(&["apply", &path])?;
     ensure!(applied.code == 0 && applied.stdout.contains("is active"), "{applied:?}");
     ensure!(
@@ -30,39 +30,35 @@ fn apply_is_atomic_across_hosts() -> Result<()> {
     };
     lab.wait_until("h2 has its weight everywhere", Duration::from_secs(30), || weighs(3))?;
     for host in lab.hosts() {
-        let there = fs::read_to_string(host.definition_path())?;
-        let beside = fs::read_to_string(host.definition_path().with_extension("yaml.former"))?;
-        ensure!(
-            (there, beside) == (definition.to_string(), former.clone()),
-            "{} has another file",
-            host.name()
-        );
+        let there = fs::read_to_string(host.config_path())?;
+        let beside = fs::read_to_string(host.config_path().with_extension("yaml.former"))?;
+        ensure!((there, beside) == (config.to_string(), former.clone()), "{} has another file", host.name());
     }
 
     // Knowing the secret on one host must not allow running commands on the others.
-    definition.hosts[1].weight = 1;
-    definition.more = format!("on_event: [{}]\n", binary()?.display());
-    fs::write(&file, definition.to_string())?;
+    config.hosts[1].weight = 1;
+    config.more = format!("on_event: [{}]\n", binary()?.display());
+    fs::write(&file, config.to_string())?;
     let refused = lab.host(1).onemac(&["apply", &path])?;
     ensure!(
         refused.code == 1 && refused.stderr.contains("does not accept that from another host"),
         "{refused:?}"
     );
-    definition.more = String::new();
+    config.more = String::new();
     // One host cannot write the new configuration, so the others roll back.
-    let blocked = lab.host(3).definition_path().with_extension("new");
+    let blocked = lab.host(3).config_path().with_extension("new");
     fs::create_dir(&blocked)?;
-    fs::write(&file, definition.to_string())?;
+    fs::write(&file, config.to_string())?;
     let refused = lab.host(1).onemac(&["apply", &path])?;
     ensure!(
         refused.code == 1
             && refused.stderr.contains("h3 rejected the configuration, so it was not applied on any host"),
         "{refused:?}"
     );
-    definition.hosts[1].weight = 3;
+    config.hosts[1].weight = 3;
     for host in lab.hosts() {
-        let there = fs::read_to_string(host.definition_path())?;
-        ensure!(there == definition.to_string(), "{} has another file", host.name());
+        let there = fs::read_to_string(host.config_path())?;
+        ensure!(there == config.to_string(), "{} has another file", host.name());
         ensure!(host.status()?["staged"].is_null(), "{} waits with another definition", host.name());
     }
     ensure!(weighs(3)?);
@@ -76,11 +72,11 @@ fn apply_is_atomic_across_hosts() -> Result<()> {
 fn returning_host_receives_missed_config() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     ensure!(lab.host(3).stop_agent()?.success());
-    let mut definition = lab.definition().clone();
+    let mut config = lab.config().clone();
     for weight in [2, 3] {
-        definition.hosts[2].weight = weight;
-        lab.host(1).write_definition(&definition)?;
-        let applied = lab.host(1).onemac(&["apply", &lab.host(1).definition_path().display().to_string()])?;
+        config.hosts[2].weight = weight;
+        lab.host(1).write_config(&config)?;
+        let applied = lab.host(1).onemac(&["apply", &lab.host(1).config_path().display().to_string()])?;
         ensure!(applied.code == 0 && applied.stdout.contains("not applied on h3"), "{applied:?}");
     }
     for host in &lab.hosts()[..2] {
@@ -90,15 +86,15 @@ fn returning_host_receives_missed_config() -> Result<()> {
     let is_in_force = || Ok(lab.host(3).status()?["definition"] == lab.host(1).status()?["definition"]);
     lab.wait_until("h3 has the definition", Duration::from_secs(30), is_in_force)?;
     lab.wait_settled()?;
-    ensure!(fs::read_to_string(lab.host(3).definition_path())? == definition.to_string());
+    ensure!(fs::read_to_string(lab.host(3).config_path())? == config.to_string());
 
     // A later local edit by the operator is not overwritten, even if it is a mistake.
     ensure!(lab.host(3).stop_agent()?.success());
-    lab.host(3).write_definition(lab.definition())?;
+    lab.host(3).write_config(lab.config())?;
     lab.host(3).start_agent()?;
     let waits = || Ok(lab.host(3).status()?["problems"].to_string().contains("(differing keys: hosts)"));
     lab.wait_until("h3 waits", Duration::from_secs(30), waits)?;
     std::thread::sleep(Duration::from_secs(1));
-    ensure!(fs::read_to_string(lab.host(3).definition_path())? == lab.definition().to_string());
+    ensure!(fs::read_to_string(lab.host(3).config_path())? == lab.config().to_string());
     Ok(())
 }

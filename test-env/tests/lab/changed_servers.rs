@@ -26,7 +26,7 @@ struct Reader {
 }
 
 impl Reader {
-    fn come(client: IpAddr, port: u16) -> Result<Self> {
+    fn connect(client: IpAddr, port: u16) -> Result<Self> {
         let vip: IpAddr = if client.is_ipv4() { addr::VIP4.into() } else { addr::VIP6.into() };
         let mut connection = BufReader::new(connect_from(client, SocketAddr::new(vip, port), PATIENCE)?);
         let mut server = String::new();
@@ -59,12 +59,12 @@ fn service(port: u16, keys: &str, servers: &[&str]) -> String {
 
 /// Starts directors for the given services, and real servers that listen on [`PORT`] and the next port.
 fn start(mut plan: Plan, services: &[String], machines: u8) -> Result<(Lab, Vec<RealServer>, Vec<Server>)> {
-    plan.definition.more = format!("services:\n{}", services.concat());
+    plan.config.more = format!("services:\n{}", services.concat());
     let lab = Lab::build(&plan)?;
-    let plug = if plan.gossip_network { RealServer::start_behind } else { RealServer::start };
+    let plug = if plan.gossip_network { RealServer::start_behind_directors } else { RealServer::start };
     let machines = (1..=machines).map(|n| plug(&lab, n)).collect::<Result<Vec<_>>>()?;
     if !plan.gossip_network {
-        machines.iter().try_for_each(RealServer::hold_vips)?;
+        machines.iter().try_for_each(RealServer::assign_vips)?;
     }
     let serve = |machine: &RealServer| {
         let everywhere = [addr::VIP4.into(), addr::VIP6.into(), machine.v4(), machine.v6()];
@@ -81,7 +81,7 @@ fn connect(lab: &Lab, clients: &[IpAddr], port: u16, servers: usize) -> Result<V
     let mut readers: Vec<Reader> = Vec::new();
     lab.wait_until("every server to have clients", PATIENCE, || {
         readers =
-            lab.clients().within(|| clients.iter().map(|client| Reader::come(*client, port)).collect())?;
+            lab.clients().within(|| clients.iter().map(|client| Reader::connect(*client, port)).collect())?;
         Ok(readers.iter().map(|reader| &reader.server).collect::<BTreeSet<_>>().len() == servers)
     })?;
     Ok(readers)
@@ -94,7 +94,7 @@ fn drain(lab: &Lab, server: &str, port: u16) -> Result<()> {
 }
 
 /// Waits until the given map in a host's nftables table contains a connection.
-fn wait_remembered(lab: &Lab, host: usize, family: &str, map: &str) -> Result<()> {
+fn wait_for_map_entry(lab: &Lab, host: usize, family: &str, map: &str) -> Result<()> {
     let list = || lab.host(host).netns().run("nft", &["list", "map", family, "onemac", map]);
     lab.wait_until(&format!("a connection in {map} of h{host}"), PATIENCE, || Ok(list()?.contains(" : 0x")))
         .map(drop)
@@ -113,7 +113,7 @@ fn connections_to_drained_server_survive_low_mtu_and_failover() -> Result<()> {
     drain(&lab, ON_LAN[0], PORT)?;
     drain(&lab, v6[0], PORT)?;
     for (host, map) in [(1, "inherited4"), (1, "inherited6"), (2, "inherited4"), (2, "inherited6")] {
-        wait_remembered(&lab, host, "netdev", map)?;
+        wait_for_map_entry(&lab, host, "netdev", map)?;
     }
     fetch_all(&mut readers, 100_000)?;
     lab.host(1).power_off()?;
@@ -167,7 +167,7 @@ fn nat_resets_connections_to_failed_server() -> Result<()> {
     let mut readers = connect(&lab, &client_v4(30), PORT, 2)?;
     [PORT, PORT + 1].into_iter().try_for_each(|port| drain(&lab, BEHIND[1], port))?;
     wait_backends("a drained server", &|s| (s["weight"] == 0) == (s["address"] == "10.77.0.152"))?;
-    wait_remembered(&lab, 2, "inet", "inherited4")?;
+    wait_for_map_entry(&lab, 2, "inet", "inherited4")?;
     lab.host(1).power_off()?;
     lab.wait_settled()?;
     fetch_all(&mut readers, 10)?;
@@ -222,7 +222,7 @@ fn half_closed_connections_to_drained_server_survive_failover() -> Result<()> {
         stream.shutdown(Shutdown::Write)?;
     }
     drain(&lab, ON_LAN[0], PORT)?;
-    wait_remembered(&lab, 2, "netdev", "inherited4")?;
+    wait_for_map_entry(&lab, 2, "netdev", "inherited4")?;
     lab.host(1).power_off()?;
     lab.wait_settled()?;
     // Read concurrently. If the reads were sequential, the last connections would be idle for minutes on a busy
@@ -250,7 +250,7 @@ fn nat_redirects_pending_connections_when_server_fails() -> Result<()> {
     machines[1]
         .netns()
         .run("nft", &["table ip dead { chain in { type filter hook input priority 0; drop; }; }"])?;
-    let come = |client: &IpAddr| lab.clients().within(|| Reader::come(*client, PORT));
+    let come = |client: &IpAddr| lab.clients().within(|| Reader::connect(*client, PORT));
     thread::scope(|scope| {
         let all: Vec<_> = clients.iter().map(|client| scope.spawn(|| come(client))).collect();
         all.into_iter().try_for_each(|client| client.join().expect("no panic").map(drop))
@@ -278,7 +278,7 @@ fn connections_beyond_the_first_map_survive_a_drain() -> Result<()> {
         (0..2).try_for_each(|_| wire.send(&frame))?;
     }
     let mut readers = connect(&lab, &client_v4(60), PORT, 2)?;
-    wait_remembered(&lab, 1, "netdev", "more_connections4")?;
+    wait_for_map_entry(&lab, 1, "netdev", "more_connections4")?;
     drain(&lab, ON_LAN[0], PORT)?;
     connect(&lab, &client_v4(60), PORT, 1)?;
     fetch_all(&mut readers, 10)

@@ -7,43 +7,45 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::Counts;
-use onemac_test_env::machine::undisturbed;
-use onemac_test_env::moves::{Kind, Move, Script};
-use onemac_test_env::tcp::trial::{self, Death, Traffic};
-use onemac_test_env::tcp::{Crowd, Load};
+use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::moves::{Kind, Operation, Script};
+use onemac_test_env::tcp::trial::{self, FailoverReport, Traffic};
+use onemac_test_env::tcp::{ConnectionPool, Load};
 use onemac_test_env::{Lab, Plan, addr};
 use parking_lot::Mutex;
 
 /// Ensures that only one cluster runs at a time. Otherwise, CPU starvation would look like packet loss.
 static ALONE: Mutex<()> = Mutex::new(());
 
-const TRAFFIC: Traffic = Traffic { load: Load { connections: 300, ..Load::USUAL }, newcomers: 50, seed: 1 };
+const TRAFFIC: Traffic = Traffic { load: Load { connections: 300, ..Load::DEFAULT }, newcomers: 50, seed: 1 };
 
 /// Returns a plan with a lease long enough to survive the stalls of a second or two that occur on virtual machines.
 /// With the default lease, all hosts would have to rejoin. The benchmark uses the default.
-fn patient(hosts: u8) -> Plan {
+fn plan_with_long_lease(hosts: u8) -> Plan {
     Plan::hosts(hosts).lease("3s")
 }
 
 #[test]
 #[ignore = "needs root"]
 fn moves_keep_connections_and_accept_new_clients() -> Result<()> {
-    undisturbed(|| moves(&patient(4), 12))
+    retry_on_disturbance(|| moves(&plan_with_long_lease(4), 12))
 }
 
 #[test]
 #[ignore = "needs root"]
 fn moves_keep_connections_in_multicast_modes() -> Result<()> {
-    addr::GROUP_MODES.into_iter().try_for_each(|link| undisturbed(|| moves(&patient(4).link(link), 4)))
+    addr::MULTICAST_MODES
+        .into_iter()
+        .try_for_each(|link| retry_on_disturbance(|| moves(&plan_with_long_lease(4).link(link), 4)))
 }
 
 fn moves(plan: &Plan, count: usize) -> Result<()> {
     let _alone = ALONE.lock();
     // Covers each kind of move at least once.
     let script = Script::random(1, 4, count, &Kind::ALL);
-    let report = trial::moves(plan, &script, TRAFFIC, |row| {
+    let report = trial::run_operations(plan, &script, TRAFFIC, |row| {
         eprintln!("{row}");
-        row.ensure_unnoticed()
+        row.ensure_no_disruption()
     })?;
     ensure!(report.lost() == 0 && report.alive == 0 && report.sent == report.answered, "{report}");
     Ok(())
@@ -51,7 +53,7 @@ fn moves(plan: &Plan, count: usize) -> Result<()> {
 
 /// Returns the number of late resets to tolerate. If the machine stalls at the wrong moment, the surviving hosts rejoin
 /// and slices move again after the failover, so up to one client in ten may be reset late. The benchmark allows none.
-fn nearly_all(death: &Death) -> usize {
+fn tolerated_late_resets(death: &FailoverReport) -> usize {
     death.had / 10
 }
 
@@ -59,9 +61,9 @@ fn nearly_all(death: &Death) -> usize {
 #[ignore = "needs root"]
 fn failover_resets_only_clients_of_failed_host() -> Result<()> {
     let _alone = ALONE.lock();
-    let death = trial::death(&patient(4), &[], TRAFFIC)?;
+    let death = trial::run_host_failure(&plan_with_long_lease(4), &[], TRAFFIC)?;
     eprintln!("{death}");
-    death.ensure_told(nearly_all(&death))
+    death.ensure_clients_reset(tolerated_late_resets(&death))
 }
 
 /// Two hosts are drained in turn and keep their connections, so the failing host's slices have connections on itself,
@@ -70,12 +72,12 @@ fn failover_resets_only_clients_of_failed_host() -> Result<()> {
 #[ignore = "needs root"]
 fn failover_spares_connections_on_previous_owners() -> Result<()> {
     let _alone = ALONE.lock();
-    let load = Load { connections: 300, addresses: 150, ..Load::USUAL };
-    let moves = [Move::Drain(3), Move::Drain(1), Move::Resume(3)];
-    let death = trial::death(&patient(4), &moves, Traffic { load, ..TRAFFIC })?;
+    let load = Load { connections: 300, addresses: 150, ..Load::DEFAULT };
+    let moves = [Operation::Drain(3), Operation::Drain(1), Operation::Resume(3)];
+    let death = trial::run_host_failure(&plan_with_long_lease(4), &moves, Traffic { load, ..TRAFFIC })?;
     eprintln!("{death}");
     ensure!(death.entangled > 50, "{death}");
-    death.ensure_told(nearly_all(&death))
+    death.ensure_clients_reset(tolerated_late_resets(&death))
 }
 
 /// Each chain attached to a hook adds cost to every packet on the host.
@@ -83,7 +85,7 @@ fn failover_spares_connections_on_previous_owners() -> Result<()> {
 #[ignore = "needs root"]
 fn connections_chain_exists_only_while_needed() -> Result<()> {
     let _alone = ALONE.lock();
-    let lab = Lab::start(&patient(2))?;
+    let lab = Lab::start(&plan_with_long_lease(2))?;
     let chains_exist = |what: &str, wanted: bool| {
         lab.wait_until(what, Duration::from_secs(60), || {
             let have: Result<Vec<bool>> =
@@ -91,10 +93,10 @@ fn connections_chain_exists_only_while_needed() -> Result<()> {
             Ok(have? == [wanted; 2])
         })
     };
-    lab.start_echoes()?;
+    lab.start_echo_servers()?;
     chains_exist("no chain at rest", false)?;
     // Conntrack must learn these connections while the chain is absent.
-    let crowd = Crowd::open_with(lab.clients(), Load::of(40))?;
+    let crowd = ConnectionPool::open_with(lab.clients(), Load::with_connections(40))?;
     let answered = |each| crowd.connections().iter().all(|one| one.answered >= each);
     lab.wait_until("all have answers", Duration::from_secs(60), || Ok(answered(1)))?;
     ensure!(lab.host(1).onemac(&["drain"])?.code == 0);
@@ -115,9 +117,9 @@ fn drain_resume_weight_and_reload_lose_no_query() -> Result<()> {
         ensure!(counts.lost == 0, "without any move: {counts}");
         Ok(())
     };
-    trial::queries(&patient(3), &script, 1000, calm, |row| {
-        eprintln!("{}: {}", row.done.what, row.counts);
-        ensure!(row.counts.lost == 0, "{}: {}", row.done.what, row.counts);
+    trial::run_queries(&plan_with_long_lease(3), &script, 1000, calm, |row| {
+        eprintln!("{}: {}", row.done.operation, row.counts);
+        ensure!(row.counts.lost == 0, "{}: {}", row.done.operation, row.counts);
         Ok(())
     })
 }

@@ -15,7 +15,7 @@ const CONFIGURATION: &str = "listen_addresses = '*'\nfsync = off\nshared_buffers
     wal_receiver_timeout = 5s\nwal_retrieve_retry_interval = 500ms\n";
 
 /// Returns the directory that contains Debian's PostgreSQL binaries.
-fn programs() -> Result<PathBuf> {
+fn bin_dir() -> Result<PathBuf> {
     let versions = fs::read_dir("/usr/lib/postgresql").context("the package postgresql is missing")?;
     let newest = versions.filter_map(|entry| Some(entry.ok()?.path())).max();
     Ok(newest.context("the package postgresql has no programs")?.join("bin"))
@@ -32,7 +32,7 @@ struct Database<'a> {
 impl Database<'_> {
     /// Runs a PostgreSQL binary as the user that owns the data.
     fn run(&self, program: &str, arguments: &[&str]) -> Result<String> {
-        let program = programs()?.join(program).display().to_string();
+        let program = bin_dir()?.join(program).display().to_string();
         let words = [&["-u", "postgres", "--", &program], arguments].concat();
         self.host.netns().run("runuser", &words)
     }
@@ -70,13 +70,13 @@ impl Database<'_> {
     }
 
     /// Runs a query directly on this server, bypassing the VIP.
-    fn ask(&self, sql: &str) -> Result<String> {
+    fn query(&self, sql: &str) -> Result<String> {
         let said = self.run("psql", &["-h", &self.at, "-Atc", sql])?;
         Ok(said.trim().to_owned())
     }
 
     fn has(&self, row: &str) -> Result<bool> {
-        Ok(self.ask(&format!("select count(*) from said where what = '{row}'"))? == "1")
+        Ok(self.query(&format!("select count(*) from said where what = '{row}'"))? == "1")
     }
 }
 
@@ -87,7 +87,7 @@ impl Drop for Database<'_> {
 }
 
 fn psql(netns: &Netns) -> Result<Command> {
-    let mut psql = netns.command(&programs()?.join("psql").display().to_string());
+    let mut psql = netns.command(&bin_dir()?.join("psql").display().to_string());
     psql.args(["-h", &addr::VIP4.to_string(), "-U", "postgres", "-v", "ON_ERROR_STOP=1", "-qAt"]);
     psql.env("PGCONNECT_TIMEOUT", "5");
     Ok(psql)
@@ -121,14 +121,14 @@ impl Session {
 #[ignore = "needs root"]
 fn postgres_switchover_keeps_single_writer() -> Result<()> {
     let mut plan = Plan::hosts(2).lease("3s");
-    plan.definition.more = "services:\n  - { name: db, ports: [5432], mode: single, hosts: [h1, h2], cut_connections: true, check: { \
+    plan.config.more = "services:\n  - { name: db, ports: [5432], mode: single, hosts: [h1, h2], cut_connections: true, check: { \
                             type: tcp, interval: 3s, timeout: 3s } }\n"
         .into();
     let lab = Lab::build(&plan)?;
     let (first, second) = (Database::new(lab.host(1))?, Database::new(lab.host(2))?);
     first.create()?;
     first.start()?;
-    first.ask("create table said (what text)")?;
+    first.query("create table said (what text)")?;
     lab.start_agents()?;
     let client = lab.neighbour();
     lab.wait_until("a client to write", PATIENCE, || write(client, "first"))?;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::web::{Identity, Visitors, Web};
-use onemac_test_env::{Lab, Plan, RealServer, Server, addr, ask_udp, client_v4, client_v6, fetch_tcp};
+use onemac_test_env::web::{HttpClients, Identity, WebServer};
+use onemac_test_env::{Lab, Plan, RealServer, Server, addr, client_v4, client_v6, fetch_tcp, query_udp};
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -31,13 +31,13 @@ fn lab(
              \x20     servers:\n{servers}"
         )
     };
-    plan.definition.more = more("        - { address: local }\n");
+    plan.config.more = more("        - { address: local }\n");
     let lab = Lab::build(&plan)?;
     let started: Vec<RealServer> =
         (1..=servers).map(|n| RealServer::start(&lab, n)).collect::<Result<_>>()?;
-    let mut definition = plan.definition.clone();
-    definition.more = more(&started.iter().map(server).collect::<String>());
-    lab.hosts().iter().try_for_each(|host| host.write_definition(&definition))?;
+    let mut config = plan.config.clone();
+    config.more = more(&started.iter().map(server).collect::<String>());
+    lab.hosts().iter().try_for_each(|host| host.write_config(&config))?;
     Ok((lab, started))
 }
 
@@ -49,7 +49,7 @@ fn backends(lab: &Lab, host: usize) -> Result<Vec<Value>> {
 }
 
 /// Sums a value over all servers of both hosts.
-fn counted(lab: &Lab, value: impl Fn(&Value) -> Option<u64>) -> Result<u64> {
+fn sum_over_backends(lab: &Lab, value: impl Fn(&Value) -> Option<u64>) -> Result<u64> {
     let of = |host| Ok::<u64, anyhow::Error>(backends(lab, host)?.iter().filter_map(&value).sum());
     Ok(of(1)? + of(2)?)
 }
@@ -68,11 +68,11 @@ fn wait_healthy(lab: &Lab, hosts: &[usize], healthy: usize) -> Result<()> {
 }
 
 /// Opens new connections and returns how many each server handles.
-fn asked(lab: &Lab, of_each: u16) -> Result<BTreeMap<String, usize>> {
-    let visitors = Visitors::come(lab.clients(), of_each)?;
+fn connections_per_server(lab: &Lab, of_each: u16) -> Result<BTreeMap<String, usize>> {
+    let visitors = HttpClients::connect(lab.clients(), of_each)?;
     Ok(["s1", "s2", "s3", "s4", "h1", "h2"]
         .iter()
-        .map(|name| ((*name).to_owned(), visitors.on(name)))
+        .map(|name| ((*name).to_owned(), visitors.connections_to(name)))
         .filter(|(_, count)| *count > 0)
         .collect())
 }
@@ -81,7 +81,7 @@ fn asked(lab: &Lab, of_each: u16) -> Result<BTreeMap<String, usize>> {
 /// change before its kernel is updated.
 fn wait_served_by(lab: &Lab, servers: &[&str]) -> Result<()> {
     lab.wait_until(&format!("new clients to come to {servers:?} alone"), PATIENCE, || {
-        let served = asked(lab, 30)?;
+        let served = connections_per_server(lab, 30)?;
         ensure!(names(&served) == servers, "{served:?} answer");
         Ok(true)
     })
@@ -104,19 +104,23 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
                 _ => format!("        - {{ address: {v4} }}\n        - {{ address: \"{v6}\" }}\n"),
             }
         })?;
-    servers.iter().try_for_each(RealServer::hold_vips)?;
+    servers.iter().try_for_each(RealServer::assign_vips)?;
     lab.start_agents()?;
     lab.wait_settled()?;
     wait_healthy(&lab, &[1, 2], 6)?;
 
-    let mut visitors = Visitors::come(lab.clients(), 60)?;
+    let mut visitors = HttpClients::connect(lab.clients(), 60)?;
     for server in ["s1", "s2", "s3"] {
-        ensure!(visitors.on(server) >= 15, "{server} has {} of 120 visitors", visitors.on(server));
+        ensure!(
+            visitors.connections_to(server) >= 15,
+            "{server} has {} of 120 visitors",
+            visitors.connections_to(server)
+        );
     }
     lab.wait_until("what the servers got to be counted", PATIENCE, || {
-        let all = counted(&lab, |backend| backend["traffic"]["connections"].as_u64())?;
-        let packets = counted(&lab, |backend| backend["traffic"]["packets_in"].as_u64())?;
-        let bytes = counted(&lab, |backend| backend["traffic"]["bytes_in"].as_u64())?;
+        let all = sum_over_backends(&lab, |backend| backend["traffic"]["connections"].as_u64())?;
+        let packets = sum_over_backends(&lab, |backend| backend["traffic"]["packets_in"].as_u64())?;
+        let bytes = sum_over_backends(&lab, |backend| backend["traffic"]["bytes_in"].as_u64())?;
         // Each client has sent at least three packets: the SYN, the request and an ACK.
         ensure!(all >= 120 && packets >= 360 && bytes > 40 * packets, "{all}, {packets}, {bytes}");
         Ok(true)
@@ -161,18 +165,20 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
             |host| Ok::<_, anyhow::Error>(backends(&lab, host)?.iter().filter(|b| b["weight"] == 0).count());
         Ok(drained(1)? == 2 && drained(2)? == 2)
     })?;
-    visitors.ask()?;
+    visitors.request()?;
     wait_served_by(&lab, &["s2", "s3"])?;
     for address in [servers[0].v4(), servers[0].v6()] {
         lab.host(1).onemac(&["backend", "weight", &address.to_string(), "1"])?;
     }
-    lab.wait_until("the server to be back", PATIENCE, || Ok(asked(&lab, 30)?.contains_key("s1")))?;
+    lab.wait_until("the server to be back", PATIENCE, || {
+        Ok(connections_per_server(&lab, 30)?.contains_key("s1"))
+    })?;
 
     // The same applies to a server that is removed by a reload. A second reload adds it back.
     let whole: Vec<String> = lab
         .hosts()
         .iter()
-        .map(|host| Ok(std::fs::read_to_string(host.definition_path())?))
+        .map(|host| Ok(std::fs::read_to_string(host.config_path())?))
         .collect::<Result<_>>()?;
     let gone = [servers[2].v4().to_string(), servers[2].v6().to_string()];
     let without = |text: &String| -> String {
@@ -184,12 +190,12 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
     {
         let texts: Vec<String> = texts;
         for (host, text) in lab.hosts().iter().zip(&texts) {
-            std::fs::write(host.definition_path(), text)?;
+            std::fs::write(host.config_path(), text)?;
             let reloaded = host.onemac(&["reload"])?;
             ensure!(reloaded.code == 0, "{reloaded:?}");
         }
         wait_served_by(&lab, serving)?;
-        visitors.ask()?;
+        visitors.request()?;
     }
 
     // A restarted agent keeps the server health state from the previous process.
@@ -201,11 +207,11 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
     ensure!(ill(2) == before, "h2 gave its clients up when it restarted: {}", lab.host(2).agent_log(30));
 
     // A director dies, and its clients' connections continue through the other one.
-    visitors.ask()?;
+    visitors.request()?;
     lab.host(1).power_off()?;
-    visitors.ask()?;
+    visitors.request()?;
     lab.wait_settled()?;
-    visitors.ask()?;
+    visitors.request()?;
 
     // Unhealthy servers get no clients. When all are unhealthy, the sorry server takes over.
     servers[1].stop_web()?;
@@ -237,29 +243,34 @@ fn direct_keeps_every_connection_when_slices_move() -> Result<()> {
             server.v6()
         )
     })?;
-    servers.iter().try_for_each(RealServer::hold_vips)?;
+    servers.iter().try_for_each(RealServer::assign_vips)?;
     let made = rcgen::generate_simple_self_signed(["www.example.org".into()])?;
     let identity = Identity { certificate: made.cert.pem(), key: made.signing_key.serialize_pem() };
-    let _web = lab.hosts().iter().map(|host| Web::start(host, &identity)).collect::<Result<Vec<_>>>()?;
+    let _web =
+        lab.hosts().iter().map(|host| WebServer::start(host, &identity)).collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     wait_healthy(&lab, &[1, 2], 5)?;
     wait_served_by(&lab, &["h1", "h2", "s1", "s2"])?;
 
-    let mut visitors = Visitors::come(lab.clients(), 90)?;
+    let mut visitors = HttpClients::connect(lab.clients(), 90)?;
     for server in ["h1", "h2", "s1", "s2"] {
-        ensure!(visitors.on(server) >= 5, "{server} has {} of 180 visitors", visitors.on(server));
+        ensure!(
+            visitors.connections_to(server) >= 5,
+            "{server} has {} of 180 visitors",
+            visitors.connections_to(server)
+        );
     }
     for host in [1, 2, 1] {
         let drained = lab.host(host).onemac(&["drain"])?;
         ensure!(drained.code == 0, "{drained:?}");
         let others = ["h2", "h1"][host - 1];
         wait_served_by(&lab, &[others, "s1", "s2"])?;
-        visitors.ask()?;
+        visitors.request()?;
         let resumed = lab.host(host).onemac(&["resume"])?;
         ensure!(resumed.code == 0, "{resumed:?}");
         wait_served_by(&lab, &["h1", "h2", "s1", "s2"])?;
-        visitors.ask()?;
+        visitors.request()?;
     }
     Ok(())
 }
@@ -287,13 +298,17 @@ fn nat_translates_ports_and_cleans_up() -> Result<()> {
     wait_healthy(&lab, &[1, 2], 4)?;
     let events = lab.host(1).onemac(&["events", "--json"])?.stdout;
     ensure!(events.contains("started") && !events.contains("service_ill"), "a start is no failure: {events}");
-    let mut visitors = Visitors::come(lab.clients(), 40)?;
+    let mut visitors = HttpClients::connect(lab.clients(), 40)?;
     for server in ["s1", "s2"] {
-        ensure!(visitors.on(server) >= 15, "{server} has {} of 80 visitors", visitors.on(server));
+        ensure!(
+            visitors.connections_to(server) >= 15,
+            "{server} has {} of 80 visitors",
+            visitors.connections_to(server)
+        );
     }
     lab.wait_until("the connections to be counted", PATIENCE, || {
-        let living = counted(&lab, |backend| backend["connections"].as_u64())?;
-        let all = counted(&lab, |backend| backend["traffic"]["connections"].as_u64())?;
+        let living = sum_over_backends(&lab, |backend| backend["connections"].as_u64())?;
+        let all = sum_over_backends(&lab, |backend| backend["traffic"]["connections"].as_u64())?;
         ensure!(living == 80 && all >= 80, "{living} living connections of {all}");
         Ok(true)
     })?;
@@ -307,7 +322,7 @@ fn nat_translates_ports_and_cleans_up() -> Result<()> {
     let drained = lab.host(1).onemac(&["drain"])?;
     ensure!(drained.code == 0, "{drained:?}");
     lab.wait_settled()?;
-    visitors.ask()?;
+    visitors.request()?;
     lab.host(1).signal_agent(Signal::SIGKILL)?;
     lab.host(1).wait_agent_exit(PATIENCE)?;
     let cleaned = lab.host(1).onemac(&["clean"])?;
@@ -332,7 +347,7 @@ fn directors_can_be_real_servers() -> Result<()> {
     };
     let each_other = "{ address: 192.0.2.11, port: 5300 }, { address: 192.0.2.12, port: 5300 }";
     let (named, local) = (service(5301, each_other), service(5302, "{ address: local, port: 5300 }"));
-    plan.definition.more = format!("services:\n{named}{local}");
+    plan.config.more = format!("services:\n{named}{local}");
     let lab = Lab::build(&plan)?;
     let _servers = lab.hosts().iter().map(|host| host.start_server(5300)).collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
@@ -342,7 +357,7 @@ fn directors_can_be_real_servers() -> Result<()> {
         let mut served = BTreeMap::<String, usize>::new();
         for client in client_v4(30) {
             lab.wait_until("an answer", PATIENCE, || {
-                ask_udp(lab.clients(), client, vip, 100, Duration::from_secs(2)).map(|_| true)
+                query_udp(lab.clients(), client, vip, 100, Duration::from_secs(2)).map(|_| true)
             })?;
             let who = fetch_tcp(lab.clients(), client, vip, 10_000, PATIENCE)?;
             *served.entry(who).or_default() += 1;
@@ -366,17 +381,17 @@ fn weight_follows_server_load_feedback() -> Result<()> {
             )
         },
     )?;
-    servers.iter().try_for_each(|server| server.say_load("100"))?;
+    servers.iter().try_for_each(|server| server.set_load("100"))?;
     lab.start_agents()?;
     lab.wait_settled()?;
     wait_healthy(&lab, &[1, 2], 4)?;
-    let mut visitors = Visitors::come(lab.clients(), 60)?;
-    ensure!(visitors.on("s2") >= 30, "s2 has {} of 120 visitors", visitors.on("s2"));
+    let mut visitors = HttpClients::connect(lab.clients(), 60)?;
+    ensure!(visitors.connections_to("s2") >= 30, "s2 has {} of 120 visitors", visitors.connections_to("s2"));
 
     // With a fifth of its weight, the server gets a sixth of the new clients.
-    servers[1].say_load("20% idle\n")?;
+    servers[1].set_load("20% idle\n")?;
     lab.wait_until("s2 to get a sixth", PATIENCE, || {
-        let found = asked(&lab, 100)?;
+        let found = connections_per_server(&lab, 100)?;
         ensure!(found.get("s2").is_some_and(|count| (10..60).contains(count)), "{found:?}");
         Ok(true)
     })?;
@@ -386,13 +401,13 @@ fn weight_follows_server_load_feedback() -> Result<()> {
         ensure!(told.contains("100 (20 %)"), "{told}");
         Ok(true)
     })?;
-    servers[1].say_load("0")?;
+    servers[1].set_load("0")?;
     wait_served_by(&lab, &["s1"])?;
-    visitors.ask()?;
+    visitors.request()?;
     // If every server reports a weight of zero, all of them still get clients.
-    servers[0].say_load("0")?;
+    servers[0].set_load("0")?;
     wait_served_by(&lab, &["s1", "s2"])?;
-    servers[0].say_load("fine")?;
+    servers[0].set_load("fine")?;
     wait_healthy(&lab, &[1, 2], 2)?;
     let ill = backends(&lab, 1)?;
     ensure!(ill.iter().any(|b| b["why"].as_str().is_some_and(|why| why.contains("percentage"))), "{ill:?}");
@@ -415,12 +430,12 @@ fn udp_and_large_responses_cross_low_mtu_link() -> Result<()> {
     };
     let (direct, nat) =
         (service("direct", 5300, "method: direct"), service("nat", 5301, "method: nat, snat: true"));
-    plan.definition.more = format!("services:\n{direct}{nat}");
+    plan.config.more = format!("services:\n{direct}{nat}");
     let lab = Lab::build(&plan)?;
     let (mut machines, mut servers) = (Vec::new(), Vec::new());
     for number in 1..=2 {
         let machine = RealServer::start(&lab, number)?;
-        machine.hold_vips()?;
+        machine.assign_vips()?;
         let everywhere = [addr::VIP4.into(), addr::VIP6.into(), machine.v4(), machine.v6()];
         servers.push(Some(Server::start(machine.netns(), &machine.name(), &everywhere, 5300)?));
         servers.push(Some(Server::start(machine.netns(), &machine.name(), &everywhere[2..], 5301)?));
@@ -435,7 +450,7 @@ fn udp_and_large_responses_cross_low_mtu_link() -> Result<()> {
             let at = SocketAddr::new(vip, port);
             let mut answer = None;
             lab.wait_until("an answer", PATIENCE, || {
-                answer = Some(ask_udp(lab.clients(), client, at, 100, Duration::from_secs(2))?);
+                answer = Some(query_udp(lab.clients(), client, at, 100, Duration::from_secs(2))?);
                 Ok(true)
             })?;
             let (who, length) = answer.context("no answer")?;
@@ -479,11 +494,10 @@ fn rejects_invalid_backends_before_setup() -> Result<()> {
     let plan = Plan::hosts(1);
     let lab = Lab::build(&plan)?;
     let refused = |backends: &str, why: &str| -> Result<()> {
-        let mut definition = plan.definition.clone();
-        definition.more =
-            format!("services:\n  - {{ name: web, ports: [80], backends: {{ {backends} }} }}\n");
-        lab.host(1).write_definition(&definition)?;
-        let file = lab.host(1).definition_path().display().to_string();
+        let mut config = plan.config.clone();
+        config.more = format!("services:\n  - {{ name: web, ports: [80], backends: {{ {backends} }} }}\n");
+        lab.host(1).write_config(&config)?;
+        let file = lab.host(1).config_path().display().to_string();
         let ended = lab.host(1).onemac(&["run", "--config", &file, "--host", "h1"])?;
         // A missing route is a runtime failure rather than a config error, because the route may appear later.
         let code = if why == "behind a router" { 1 } else { 2 };
@@ -509,13 +523,13 @@ fn rejects_invalid_backends_before_setup() -> Result<()> {
 #[ignore = "needs root"]
 fn preflight_checks_warn_about_unserved_clients() -> Result<()> {
     let mut plan = Plan::hosts(1);
-    plan.definition.more =
+    plan.config.more =
         "services:\n  - { name: web, ports: [80], backends: { method: direct, scheduler: wlc, \
                             servers: [{ address: 192.0.2.151 }] } }\n"
             .into();
     let lab = Lab::build(&plan)?;
-    let file = lab.host(1).definition_path().display().to_string();
-    let checked = Command::new(lab.host(1).program()?).args(["check", &file]).output()?;
+    let file = lab.host(1).config_path().display().to_string();
+    let checked = Command::new(lab.host(1).binary_path()?).args(["check", &file]).output()?;
     let notes = String::from_utf8_lossy(&checked.stderr);
     ensure!(notes.contains(&format!("clients of {} will get no reply", addr::VIP6)), "{notes}");
     let examined = lab.host(1).onemac(&["doctor", &file, "--host", "h1"])?;
@@ -529,7 +543,7 @@ fn preflight_checks_warn_about_unserved_clients() -> Result<()> {
 fn same_port_can_have_different_servers_per_vip() -> Result<()> {
     let third = Ipv4Addr::new(192, 0, 2, 99);
     let mut plan = Plan::hosts(2).lease("2s");
-    plan.definition.vips.push(third.into());
+    plan.config.vips.push(third.into());
     let service = |name: &str, vip: Ipv4Addr, method: &str, server: u8| {
         format!(
             "  - {{ name: {name}, ports: [80], vips: [{vip}], backends: {{ engine: nft, {method}, \
@@ -540,10 +554,10 @@ fn same_port_can_have_different_servers_per_vip() -> Result<()> {
         service("one", addr::VIP4, "method: direct", 151),
         service("two", third, "method: nat, snat: true", 152),
     );
-    plan.definition.more = format!("services:\n{direct}{nat}");
+    plan.config.more = format!("services:\n{direct}{nat}");
     let lab = Lab::build(&plan)?;
     let servers = (1..=2).map(|n| RealServer::start(&lab, n)).collect::<Result<Vec<_>>>()?;
-    servers[0].hold_vips()?;
+    servers[0].assign_vips()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     for (vip, server) in [(addr::VIP4, "s1"), (third, "s2")] {

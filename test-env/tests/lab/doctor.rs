@@ -19,7 +19,7 @@ fn examine(host: &Host, arguments: &[&str]) -> Result<(i32, Value)> {
 
 /// Runs `onemac doctor` as it would be run before the host's agent is first started.
 fn before_start(host: &Host) -> Result<(i32, Value)> {
-    let file = host.definition_path().display().to_string();
+    let file = host.config_path().display().to_string();
     examine(host, &[&file, "--host", &host.name()])
 }
 
@@ -28,13 +28,13 @@ fn bad(report: &Value) -> Vec<&Value> {
 }
 
 /// Fails unless the exit code is 1 and the report has a failed check that contains all the given words.
-fn finds((code, report): (i32, Value), words: &[&str]) -> Result<()> {
+fn ensure_finding((code, report): (i32, Value), words: &[&str]) -> Result<()> {
     let has = |finding: &&&Value| words.iter().all(|word| finding.to_string().contains(word));
     ensure!(code == 1 && bad(&report).iter().any(|f| has(&f)), "no {words:?} in {code} {report:#}");
     Ok(())
 }
 
-fn is_content((code, report): (i32, Value)) -> Result<()> {
+fn ensure_no_faults((code, report): (i32, Value)) -> Result<()> {
     ensure!(code == 0 && bad(&report).is_empty(), "{code} {report:#}");
     for finding in report["findings"].as_array().context("no findings")? {
         let said = |key: &str| finding[key].as_str().is_some_and(|text| !text.is_empty());
@@ -50,12 +50,12 @@ const SERVICES: &str = "services:\n  - { name: dns, ports: [53], protocols: [udp
 #[ignore = "needs root"]
 fn doctor_passes_healthy_cluster_and_reports_faults() -> Result<()> {
     let mut plan = Plan::hosts(3);
-    plan.definition.more = SERVICES.into();
+    plan.config.more = SERVICES.into();
     let lab = Lab::build(&plan)?;
     let host = lab.host(1);
     let (code, report) = examine(host, &[])?;
     ensure!(code == 3 && bad(&report)[0]["what"] == "no agent is running on this host", "{code} {report:#}");
-    is_content(before_start(host)?)?;
+    ensure_no_faults(before_start(host)?)?;
 
     lab.start_agents()?;
     lab.wait_settled()?;
@@ -66,25 +66,26 @@ fn doctor_passes_healthy_cluster_and_reports_faults() -> Result<()> {
         Ok(code == 0)
     });
     content.with_context(|| format!("{last:#}"))?;
-    is_content(examine(host, &[])?)?;
+    ensure_no_faults(examine(host, &[])?)?;
     // The doctor also accepts the config file that the running agent uses.
-    is_content(before_start(host)?)?;
+    ensure_no_faults(before_start(host)?)?;
     let text = host.onemac(&["doctor"])?.stdout;
     ensure!(text.contains("ok  the agent is running: host h1 of cluster lab"), "{text}");
 
     host.netns()
         .run("nft", &["table inet f { chain i { type filter hook input priority 0; policy drop; }; }"])?;
     let closed = examine(host, &[])?;
-    finds(closed.clone(), &["gossip from h2", "inet f i", "udp dport 7946"])?;
-    finds(closed, &["every client of dns", "tcp dport 53"])?;
+    ensure_finding(closed.clone(), &["gossip from h2", "inet f i", "udp dport 7946"])?;
+    ensure_finding(closed, &["every client of dns", "tcp dport 53"])?;
     host.netns().run("nft", &["delete table inet f"])?;
 
-    std::fs::write(host.definition_path(), "cluster: [")?;
-    finds(examine(host, &[])?, &["could not restart", "cluster.yaml"])?;
-    host.write_definition(lab.definition())?;
+    std::fs::write(host.config_path(), "cluster: [")?;
+    ensure_finding(examine(host, &[])?, &["could not restart", "cluster.yaml"])?;
+    host.write_config(lab.config())?;
 
     lab.host(3).kill_agent();
-    let is_missed = || Ok(finds(examine(host, &[])?, &["host h3 is down", "check the machine"]).is_ok());
+    let is_missed =
+        || Ok(ensure_finding(examine(host, &[])?, &["host h3 is down", "check the machine"]).is_ok());
     lab.wait_until("h3 to be missed", PATIENCE, is_missed)?;
     Ok(())
 }
@@ -95,7 +96,7 @@ fn doctor_passes_healthy_cluster_and_reports_faults() -> Result<()> {
 fn agent_warns_about_conflicts_without_doctor() -> Result<()> {
     // The lease must be long enough for a process to start and for its reports to arrive.
     let mut plan = Plan::hosts(2).lease("10s");
-    plan.definition.more = SERVICES.into();
+    plan.config.more = SERVICES.into();
     let lab = Lab::build(&plan)?;
     let host = lab.host(1).netns();
     let closed = "table inet mine { chain in { type filter hook input priority 0; udp dport 53 drop; }; }";
@@ -118,7 +119,7 @@ fn agent_warns_about_conflicts_without_doctor() -> Result<()> {
         ensure!(told.len() == 2 && told.iter().all(|what| what.starts_with("h1: ")), "{told:?}");
         Ok(true)
     })?;
-    finds(examine(lab.host(1), &[])?, &["already configured on interface other"])?;
+    ensure_finding(examine(lab.host(1), &[])?, &["already configured on interface other"])?;
 
     // A restarting agent must not exit because of this problem, since that would break its connections.
     let restarted = lab.host(1).onemac(&["restart"])?;
@@ -136,7 +137,7 @@ fn agent_warns_about_conflicts_without_doctor() -> Result<()> {
 #[ignore = "needs root"]
 fn warns_about_short_conntrack_timeouts() -> Result<()> {
     let mut plan = Plan::hosts(2);
-    plan.definition.more =
+    plan.config.more =
         format!("{SERVICES}  - {{ name: vpn, ports: [1194], protocols: [udp], track: sessions }}\n");
     let lab = Lab::start(&plan)?;
     let host = lab.host(1);
@@ -159,10 +160,10 @@ fn doctor_finds_problems_before_first_start() -> Result<()> {
     let vip = addr::VIP4;
 
     // The wrong host name is given, and then the gossip port is in use.
-    let file = first.definition_path().display().to_string();
-    finds(examine(first, &[&file, "--host", "h2"])?, &["does not have the address", "--host"])?;
+    let file = first.config_path().display().to_string();
+    ensure_finding(examine(first, &[&file, "--host", "h2"])?, &["does not have the address", "--host"])?;
     let taken = first.netns().within(|| Ok(UdpSocket::bind((first.v4(), 7946))?))?;
-    finds(before_start(first)?, &["cannot listen for gossip", "ss -ulpn"])?;
+    ensure_finding(before_start(first)?, &["cannot listen for gossip", "ss -ulpn"])?;
     drop(taken);
 
     // The secret is world-readable, and the VIP is assigned to another interface.
@@ -170,27 +171,27 @@ fn doctor_finds_problems_before_first_start() -> Result<()> {
     second.write_secret(secret.trim(), 0o644)?;
     second.netns().ip(&format!("addr add {vip}/32 dev eth0"))?;
     let found = before_start(second)?;
-    finds(found.clone(), &["secret", "chmod 600"])?;
-    finds(found, &["VIP", "ip addr del"])?;
+    ensure_finding(found.clone(), &["secret", "chmod 600"])?;
+    ensure_finding(found, &["VIP", "ip addr del"])?;
     // Another host detects that the address is in use on the network.
-    finds(before_start(third)?, &["already used by", &second.mac()])?;
+    ensure_finding(before_start(third)?, &["already used by", &second.mac()])?;
     second.netns().ip(&format!("addr del {vip}/32 dev eth0"))?;
 
     // Reverse-path filtering would drop client packets.
     third.netns().sysctl(&[("net.ipv4.conf.eth0.rp_filter", "1"), ("net.ipv4.conf.all.rp_filter", "1")])?;
     third.netns().ip("link add uplink type veth peer name far\nlink set uplink up\nlink set far up\n\
                       addr add 203.0.113.9/24 dev uplink\nroute replace default via 203.0.113.1 dev uplink")?;
-    finds(before_start(third)?, &["reverse path", "rp_filter=2"])?;
+    ensure_finding(before_start(third)?, &["reverse path", "rp_filter=2"])?;
 
     // The configured interface does not exist.
-    let mut other = lab.definition().clone();
+    let mut other = lab.config().clone();
     other.hosts[2].interface = "eth9".into();
-    third.write_definition(&other)?;
-    finds(before_start(third)?, &["eth9", "interface"])?;
+    third.write_config(&other)?;
+    ensure_finding(before_start(third)?, &["eth9", "interface"])?;
 
     // A config file that cannot be parsed is a usage error.
-    std::fs::write(third.definition_path(), "cluster: [")?;
-    let ended = third.onemac(&["doctor", &third.definition_path().display().to_string()])?;
+    std::fs::write(third.config_path(), "cluster: [")?;
+    let ended = third.onemac(&["doctor", &third.config_path().display().to_string()])?;
     ensure!(ended.code == 2, "{ended:?}");
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::{
-    Host, Lab, Netns, Plan, Process, addr, client_v4, client_v6, in_place, poll_until, run,
+    Host, Lab, Netns, Plan, Process, addr, client_v4, client_v6, command_with_mounts, poll_until, run,
 };
 use serde_json::Value;
 
@@ -20,15 +20,14 @@ fn lab(file: &str, hosts: u8, name: &str) -> Result<Lab> {
     let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
     let services = text.split_once("\nservices:\n").context("no services")?.1;
     let mut plan = Plan::hosts(hosts).lease("3s");
-    plan.definition.more = format!("services:\n{services}");
+    plan.config.more = format!("services:\n{services}");
     for number in 1..=hosts {
-        plan.definition.more =
-            plan.definition.more.replace(&format!("{name}{number}"), &format!("h{number}"));
+        plan.config.more = plan.config.more.replace(&format!("{name}{number}"), &format!("h{number}"));
     }
     Lab::build(&plan)
 }
 
-/// Starts a program from a Debian package. See [`in_place`].
+/// Starts a program from a Debian package. See [`command_with_mounts`].
 fn start(
     netns: &Netns,
     dir: &Path,
@@ -38,7 +37,7 @@ fn start(
     script: &str,
 ) -> Result<Process> {
     let dir = dir.join(what);
-    let command = in_place(netns, &dir, places, script)?;
+    let command = command_with_mounts(netns, &dir, places, script)?;
     for (file, text) in files {
         fs::write(dir.join(file.trim_start_matches('/')), text)?;
     }
@@ -245,7 +244,7 @@ fn wireguard_example_fails_over_to_standby() -> Result<()> {
     let lab = lab("wireguard.yaml", 2, "vpn")?;
     let key = || -> Result<(String, String)> {
         let private = run("wg", &["genkey"])?;
-        let public = onemac_testkit::command::finish_with_input(
+        let public = onemac_testkit::command::run_with_input(
             std::process::Command::new("wg").arg("pubkey"),
             &private,
         )?;

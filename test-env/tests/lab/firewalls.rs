@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use onemac_test_env::dns::Prober;
-use onemac_test_env::inventory::without_passing_chains;
+use onemac_test_env::inventory::without_transient_chains;
 use onemac_test_env::{
-    Host, Lab, Netns, OwnFiles, Plan, Process, Server, addr, ask_udp, client_v4, client_v6, fetch_tcp,
-    neighbour_v4, neighbour_v6, poll_until, warns_of,
+    Host, Lab, Netns, Plan, PrivateDirs, Process, Server, addr, client_v4, client_v6, fetch_tcp, has_warning,
+    neighbour_v4, neighbour_v6, poll_until, query_udp,
 };
 
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -117,17 +117,17 @@ impl Firewall for Iptables {
 }
 
 /// A real ufw with Debian's default setup.
-struct Ufw(OwnFiles);
+struct Ufw(PrivateDirs);
 
 impl Firewall for Ufw {
     fn close(host: &Host) -> Result<Self> {
-        let files = OwnFiles::new(host, &["/etc/ufw", "/etc/default", "/run"])?;
+        let files = PrivateDirs::new(host, &["/etc/ufw", "/etc/default", "/run"])?;
         files.copy(&["/etc/default/ufw"], "/etc/default")?;
         files.copy(&["/etc/ufw/sysctl.conf", "/usr/share/ufw/ufw.conf"], "/etc/ufw")?;
         for rules in ["before", "before6", "user", "user6", "after", "after6"] {
             files.copy(&[&format!("/usr/share/ufw/iptables/{rules}.rules")], "/etc/ufw")?;
         }
-        std::fs::create_dir_all(files.at("/etc/ufw/applications.d"))?;
+        std::fs::create_dir_all(files.real_path("/etc/ufw/applications.d"))?;
         for command in [
             "default deny incoming",
             "allow ssh",
@@ -159,7 +159,7 @@ impl Firewall for Ufw {
 /// A real firewalld with a private D-Bus instance. Interfaces that are not assigned to a zone fall into the `drop`
 /// zone.
 struct Firewalld {
-    files: OwnFiles,
+    files: PrivateDirs,
     _daemon: Process,
     _bus: Process,
 }
@@ -175,15 +175,15 @@ impl Firewalld {
     }
 
     fn start(host: &Host) -> Result<Self> {
-        let files = OwnFiles::new(host, &["/etc/firewalld", "/run", "/var/log"])?;
+        let files = PrivateDirs::new(host, &["/etc/firewalld", "/run", "/var/log"])?;
         files.copy(&["/etc/firewalld/firewalld.conf"], "/etc/firewalld")?;
-        std::fs::create_dir_all(files.at("/run/dbus"))?;
+        std::fs::create_dir_all(files.real_path("/run/dbus"))?;
         let (config, log) = (host.dir().join("bus.conf"), host.dir().join("firewalld.log"));
         std::fs::write(&config, BUS)?;
         let mut bus = files.command("dbus-daemon");
         bus.args(["--nofork", "--nopidfile", "--config-file"]).arg(&config);
         let bus = Process::start(bus, "dbus-daemon", &log, false)?;
-        let socket = files.at("/run/dbus/system_bus_socket");
+        let socket = files.real_path("/run/dbus/system_bus_socket");
         poll_until(PATIENCE, || Ok(socket.exists())).context("no message bus")?;
         let mut daemon = files.command("firewalld");
         daemon.args(["--nofork", "--nopid", "--log-target=console"]);
@@ -231,18 +231,18 @@ fn ensure_all_served(lab: &Lab, when: &str, hosts: usize) -> Result<()> {
         .map(IpAddr::from)
         .chain(neighbour_v6(20).into_iter().map(IpAddr::from))
         .collect();
-    let near = Prober::at(lab.neighbour(), near);
+    let near = Prober::with_clients(lab.neighbour(), near);
     for (prober, who) in [(&far, "clients"), (&near, "machines on the LAN")] {
         let udp = prober.udp()?;
-        udp.ensure_once(&format!("{when}: {who} by UDP"))?;
+        udp.ensure_answered_once(&format!("{when}: {who} by UDP"))?;
         ensure!(udp.shares().len() == hosts, "{when}: {:?}", udp.shares());
-        prober.tcp()?.ensure_once(&format!("{when}: {who} by TCP"))?;
+        prober.tcp()?.ensure_answered_once(&format!("{when}: {who} by TCP"))?;
     }
     Ok(())
 }
 
 /// Checks that other machines can resolve the VIPs while the firewall blocks all clients.
-fn ensure_shut(lab: &Lab) -> Result<()> {
+fn ensure_clients_blocked(lab: &Lab) -> Result<()> {
     let asking = Prober::new(lab.clients(), 20, 20).watch(Duration::from_millis(200))?;
     lab.wait_until("the router knows where the shared addresses are", PATIENCE, || {
         let known = lab.router().ip("neigh show nud reachable")?;
@@ -280,11 +280,11 @@ fn tables(host: &Host) -> Result<(u64, String)> {
     let life = host.status()?["incarnation"].as_u64().context("no incarnation in the status")?;
     let list = |family| host.netns().run("nft", &["-s", "-t", "-a", "list", "table", family, "onemac"]);
     let tables = ["netdev", "inet", "arp"].into_iter().map(list).collect::<Result<String>>()?;
-    Ok((life, without_passing_chains(&tables)))
+    Ok((life, without_transient_chains(&tables)))
 }
 
 /// Checks that a firewall reload leaves onemac's tables unchanged, and that no client gets duplicate replies during it.
-fn ensure_left_alone(lab: &Lab, host: &Host, reload: impl Fn() -> Result<()>) -> Result<()> {
+fn ensure_reload_is_harmless(lab: &Lab, host: &Host, reload: impl Fn() -> Result<()>) -> Result<()> {
     for _ in 0..5 {
         let (life, before) = tables(host)?;
         let asking = Prober::new(lab.clients(), 40, 40).watch(Duration::from_millis(100))?;
@@ -292,7 +292,7 @@ fn ensure_left_alone(lab: &Lab, host: &Host, reload: impl Fn() -> Result<()>) ->
         reload()?;
         let took = began.elapsed();
         let log = asking.stop()?;
-        log.ensure_never_twice("during a reload")?;
+        log.ensure_no_duplicates("during a reload")?;
         eprintln!(
             "{}: a reload took {took:?}; {} of {} queries lost",
             host.name(),
@@ -314,10 +314,10 @@ fn ensure_left_alone(lab: &Lab, host: &Host, reload: impl Fn() -> Result<()>) ->
 /// gossip is allowed.
 fn ensure_doctor_says(lab: &Lab, closed: bool) -> Result<()> {
     let host = lab.host(1);
-    let mut definition = lab.definition().clone();
-    definition.more = "services:\n  - { name: dns, ports: [53], protocols: [udp, tcp] }\n".into();
+    let mut config = lab.config().clone();
+    config.more = "services:\n  - { name: dns, ports: [53], protocols: [udp, tcp] }\n".into();
     let file = host.dir().join("with-dns.yaml");
-    std::fs::write(&file, definition.to_string())?;
+    std::fs::write(&file, config.to_string())?;
     let said = host.onemac(&["doctor", &file.display().to_string(), "--host", "h1"])?.stdout;
     for protocol in ["udp", "tcp"] {
         let drops = said.contains(&format!("drops every client of dns ({protocol} 53 at {})", addr::VIP4));
@@ -336,7 +336,7 @@ fn ensure_works_behind<F: Firewall>() -> Result<()> {
     let firewalls = lab.hosts().iter().map(F::close).collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    ensure_shut(&lab)?;
+    ensure_clients_blocked(&lab)?;
     ensure_doctor_says(&lab, true)?;
     ensure_own_addresses(&lab)?;
     let each = || lab.hosts().iter().zip(&firewalls);
@@ -347,7 +347,7 @@ fn ensure_works_behind<F: Firewall>() -> Result<()> {
     ensure_own_addresses(&lab)?;
 
     for (host, firewall) in each() {
-        ensure_left_alone(&lab, host, || firewall.reload(host))?;
+        ensure_reload_is_harmless(&lab, host, || firewall.reload(host))?;
     }
     lab.wait_settled()?;
     let drain = lab.host(1).onemac(&["drain"])?;
@@ -459,7 +459,7 @@ fn publish(lab: &Lab, host: &Host) -> Result<Server> {
 
 fn docker(services: &str) -> Result<(Lab, Vec<Server>)> {
     let mut plan = Plan::hosts(3).lease("3s");
-    services.clone_into(&mut plan.definition.more);
+    services.clone_into(&mut plan.config.more);
     let lab = Lab::build(&plan)?;
     let servers = lab.hosts().iter().map(|host| publish(&lab, host)).collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
@@ -493,12 +493,12 @@ fn docker_published_port_is_served_on_vip() -> Result<()> {
     ensure_published(&lab, |client, server| fetch_tcp(lab.clients(), client, server, 20_000, PATIENCE))?;
     // UDP packets to the VIP are untracked, so NAT does not apply to them.
     let vip = SocketAddr::new(addr::VIP4.into(), PORT);
-    let answer = ask_udp(lab.clients(), client_v4(1)[0], vip, 50, Duration::from_secs(2));
+    let answer = query_udp(lab.clients(), client_v4(1)[0], vip, 50, Duration::from_secs(2));
     ensure!(answer.is_err(), "{answer:?}");
     let said = lab.host(1).onemac(&["doctor"])?.stdout;
     ensure!(said.contains("published port 9000/udp is not reachable through the VIPs"), "{said}");
     let own = SocketAddr::new(lab.host(1).v4().into(), PORT);
-    let (who, _) = ask_udp(lab.clients(), client_v4(1)[0], own, 50, PATIENCE)?;
+    let (who, _) = query_udp(lab.clients(), client_v4(1)[0], own, 50, PATIENCE)?;
     ensure!(who == "h1", "{who}");
     Ok(())
 }
@@ -509,7 +509,7 @@ fn docker_published_udp_port_works_with_tracking() -> Result<()> {
     let service = "{ name: app, ports: [9000], protocols: [tcp, udp], track: always }";
     let (lab, _servers) = docker(&format!("services:\n  - {service}\n"))?;
     ensure_published(&lab, |client, server| {
-        ask_udp(lab.clients(), client, server, 50, PATIENCE).map(|(who, _)| who)
+        query_udp(lab.clients(), client, server, 50, PATIENCE).map(|(who, _)| who)
     })
 }
 
@@ -518,7 +518,7 @@ fn docker_published_udp_port_works_with_tracking() -> Result<()> {
 #[ignore = "needs root"]
 fn all_hosts_report_rules_that_drop_service_traffic() -> Result<()> {
     let mut plan = Plan::hosts(2);
-    plan.definition.more =
+    plan.config.more =
         "services:\n  - { name: app, ports: [9000], protocols: [udp] }\n  - { name: ssh, ports: [22] }\n"
             .into();
     let lab = Lab::start(&plan)?;
@@ -526,7 +526,7 @@ fn all_hosts_report_rules_that_drop_service_traffic() -> Result<()> {
         lab.wait_until(&format!("all hosts warn: {words}"), PATIENCE * 2, || {
             for host in lab.hosts() {
                 let status = host.status()?;
-                ensure!(warns_of(&status, words), "{}: {}", host.name(), status["warnings"]);
+                ensure!(has_warning(&status, words), "{}: {}", host.name(), status["warnings"]);
             }
             Ok(true)
         })

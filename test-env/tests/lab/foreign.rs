@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use onemac_test_env::{Host, Lab, Plan, Snapshot};
 
 /// Adds operator-owned rules, addresses, routes and sysctls, some of which resemble the agent's.
-fn furnish(host: &Host) -> Result<()> {
+fn add_foreign_config(host: &Host) -> Result<()> {
     host.netns().run(
         "nft",
         &["table inet filter { chain input { type filter hook input priority 0; policy accept; ct state invalid counter; }; }; \
@@ -35,7 +35,7 @@ fn tables(host: &Host) -> Result<Vec<String>> {
     Ok(text.lines().map(|line| line.trim_start_matches("table ").to_owned()).collect())
 }
 
-fn ensure_gone(host: &Host, when: &str) -> Result<()> {
+fn ensure_cleaned_up(host: &Host, when: &str) -> Result<()> {
     let left: Vec<String> = tables(host)?.into_iter().filter(|table| table.contains("onemac")).collect();
     ensure!(left.is_empty(), "{when}: {left:?} still there");
     let links = host.netns().run("ip", &["-o", "link", "show"])?;
@@ -52,7 +52,7 @@ fn ensure_gone(host: &Host, when: &str) -> Result<()> {
 fn foreign_configuration_is_preserved() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
     let host = lab.host(1);
-    furnish(host)?;
+    add_foreign_config(host)?;
     let before = Snapshot::take(host.netns())?;
 
     lab.start_agents()?;
@@ -61,7 +61,7 @@ fn foreign_configuration_is_preserved() -> Result<()> {
     assert_eq!(foreign, ["inet filter", "netdev shield", "ip nat"]);
     let status = host.stop_agent()?;
     ensure!(status.success(), "SIGTERM ended the agent with {status}:\n{}", host.agent_log(20));
-    ensure_gone(host, "after SIGTERM")?;
+    ensure_cleaned_up(host, "after SIGTERM")?;
     before.ensure_same(&Snapshot::take(host.netns())?, "after SIGTERM")?;
 
     host.start_agent()?;
@@ -69,7 +69,7 @@ fn foreign_configuration_is_preserved() -> Result<()> {
     host.kill_agent();
     let clean = host.onemac(&["clean"])?;
     ensure!(clean.code == 0, "{clean:?}");
-    ensure_gone(host, "after SIGKILL and clean")?;
+    ensure_cleaned_up(host, "after SIGKILL and clean")?;
     before.ensure_same(&Snapshot::take(host.netns())?, "after SIGKILL and clean")?;
 
     // An agent that takes over from a killed one must keep the original settings that the first agent recorded.
@@ -79,7 +79,7 @@ fn foreign_configuration_is_preserved() -> Result<()> {
     host.start_agent()?;
     lab.wait_settled()?;
     ensure!(host.stop_agent()?.success(), "{}", host.agent_log(20));
-    ensure_gone(host, "after a take-over and SIGTERM")?;
+    ensure_cleaned_up(host, "after a take-over and SIGTERM")?;
     before.ensure_same(&Snapshot::take(host.netns())?, "after a take-over and SIGTERM")?;
 
     // A second `clean` changes nothing.
@@ -93,7 +93,7 @@ fn foreign_configuration_is_preserved() -> Result<()> {
 fn ruleset_is_listable_and_tables_are_named_onemac() -> Result<()> {
     for slices in [16, 1024, 4096] {
         let mut plan = Plan::hosts(2);
-        plan.definition.slices = slices;
+        plan.config.slices = slices;
         let lab = Lab::build(&plan)?;
         lab.start_agents()?;
         lab.wait_settled()?;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::web::Visitors;
+use onemac_test_env::web::HttpClients;
 use onemac_test_env::{
-    GATEWAY4, GATEWAY6, Host, Lab, Plan, RealServer, Server, addr, ask_udp, client_v4, client_v6,
-    connect_from, fetch_tcp, owned_slices,
+    GATEWAY4, GATEWAY6, Host, Lab, Plan, RealServer, Server, addr, client_v4, client_v6, connect_from,
+    fetch_tcp, owned_slices, query_udp,
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -19,7 +19,7 @@ const EXAMPLE: &str = include_str!("../../../examples/all-active-nat.yaml");
 const SERVERS: u8 = 2;
 /// The first of four ports for servers that push data to their clients. One service uses two of the ports. The other
 /// two belong to two services that forward to the same port, each on a different server.
-const NEWS: u16 = 5302;
+const PUSH_PORT: u16 = 5302;
 /// MAC address of the shared gateway in a lab.
 const GATEWAY_MAC: &str = "06:bf:c0:00:02:35";
 
@@ -27,7 +27,7 @@ const GATEWAY_MAC: &str = "06:bf:c0:00:02:35";
 fn service(name: &str, port: u16, gateway: IpAddr, server: impl Fn(u8) -> String) -> String {
     // The push listeners would never accept health check connections, so check a different port.
     let (checked, ports) = match port {
-        NEWS => (5300, format!("{NEWS}, {}", NEWS + 1)),
+        PUSH_PORT => (5300, format!("{PUSH_PORT}, {}", PUSH_PORT + 1)),
         _ => (port, port.to_string()),
     };
     let servers: String = (1..=SERVERS).map(|n| format!("{{ address: \"{}\" }}, ", server(n))).collect();
@@ -54,8 +54,8 @@ fn wait_healthy(lab: &Lab, hosts: &[usize]) -> Result<()> {
 
 /// Waits until every director owns its share of the slices. A director regains its share with a short delay if its
 /// servers were just unhealthy or it was not receiving client traffic.
-fn wait_shared(lab: &Lab) -> Result<()> {
-    let share = u64::from(lab.definition().slices) / lab.hosts().len() as u64;
+fn wait_balanced(lab: &Lab) -> Result<()> {
+    let share = u64::from(lab.config().slices) / lab.hosts().len() as u64;
     lab.wait_until("every director to have its share", PATIENCE, || {
         let owned =
             lab.hosts().iter().map(|host| owned_slices(&host.status()?)).collect::<Result<Vec<_>>>()?;
@@ -66,7 +66,7 @@ fn wait_shared(lab: &Lab) -> Result<()> {
 }
 
 /// Returns the number of connections to real servers that go through the given director.
-fn carried(lab: &Lab, host: usize) -> Result<u64> {
+fn connection_count(lab: &Lab, host: usize) -> Result<u64> {
     let status = lab.host(host).status()?;
     let services = status["services"].as_array().context("no services")?;
     let backends = services.iter().filter_map(|service| service["backends"].as_array()).flatten();
@@ -80,49 +80,50 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     let v4 = |n: u8| format!("10.77.0.{}", 150 + n);
     let v6 = |n: u8| format!("2001:db8:77::2:{n}");
     let (_, web) = EXAMPLE.split_once("\nservices:\n").context("no services")?;
-    plan.definition.more = format!(
+    plan.config.more = format!(
         "services:\n{web}{}{}{}",
         service("web6", 8080, GATEWAY6.into(), v6),
         service("echo", 5300, GATEWAY4.into(), v4),
-        service("news", NEWS, GATEWAY4.into(), v4),
+        service("news", PUSH_PORT, GATEWAY4.into(), v4),
     );
-    for (port, server) in [(NEWS + 2, 1), (NEWS + 3, 2)] {
-        plan.definition.more += &format!(
+    for (port, server) in [(PUSH_PORT + 2, 1), (PUSH_PORT + 3, 2)] {
+        plan.config.more += &format!(
             "  - {{ name: news-{server}, ports: [{port}], backends: {{ method: nat, gateway: {{ address: {GATEWAY4}, \
              interface: eth1 }}, check: {{ type: tcp, port: 5300 }}, servers: [{{ address: {}, port: {} }}] }} }}\n",
             v4(server),
-            NEWS + 2
+            PUSH_PORT + 2
         );
     }
     let lab = Lab::build(&plan)?;
-    let servers = (1..=SERVERS).map(|n| RealServer::start_behind(&lab, n)).collect::<Result<Vec<_>>>()?;
+    let servers =
+        (1..=SERVERS).map(|n| RealServer::start_behind_directors(&lab, n)).collect::<Result<Vec<_>>>()?;
     let echo = |server: &RealServer| Server::start(server.netns(), &server.name(), &[server.v4()], 5300);
     let _echoes = servers.iter().map(echo).collect::<Result<Vec<_>>>()?;
     let listen =
         |server: &RealServer, port| server.netns().within(|| Ok(TcpListener::bind((server.v4(), port))?));
     let listen_at = |port| servers.iter().map(|server| listen(server, port)).collect::<Result<Vec<_>>>();
-    let listeners = (NEWS..NEWS + 3).map(listen_at).collect::<Result<Vec<_>>>()?;
+    let listeners = (PUSH_PORT..PUSH_PORT + 3).map(listen_at).collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     wait_healthy(&lab, &[1, 2, 3])?;
-    wait_shared(&lab)?;
+    wait_balanced(&lab)?;
 
-    let mut visitors = Visitors::come_from(lab.clients(), client_v4(60), 80)?;
-    let mut visitors6 = Visitors::come_from(lab.clients(), client_v6(60), 8080)?;
+    let mut visitors = HttpClients::connect_from_addresses(lab.clients(), client_v4(60), 80)?;
+    let mut visitors6 = HttpClients::connect_from_addresses(lab.clients(), client_v6(60), 8080)?;
     lab.wait_until("all directors to carry connections", PATIENCE, || {
-        let carried = (1..=3).map(|host| carried(&lab, host)).collect::<Result<Vec<_>>>()?;
+        let carried = (1..=3).map(|host| connection_count(&lab, host)).collect::<Result<Vec<_>>>()?;
         ensure!(
             carried.iter().all(|count| *count >= 15) && carried.iter().sum::<u64>() == 120,
             "{carried:?}"
         );
         Ok(true)
     })?;
-    let learned = lab.switch().learned(GATEWAY_MAC)?;
+    let learned = lab.switch().learned_port(GATEWAY_MAC)?;
     ensure!(learned.is_none(), "the switch has learned the gateway's MAC address: {learned:?}");
 
     let vip = SocketAddr::new(addr::VIP4.into(), 5300);
     for client in client_v4(12) {
-        ask_udp(lab.clients(), client, vip, 100, PATIENCE)?;
+        query_udp(lab.clients(), client, vip, 100, PATIENCE)?;
         fetch_tcp(lab.clients(), client, vip, 200_000, PATIENCE)?;
     }
 
@@ -133,12 +134,12 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
         for outside in &asked {
             let outside = SocketAddr::new(*outside, 5301);
             fetch_tcp(servers[0].netns(), servers[0].v4(), outside, 10_000, PATIENCE)?;
-            ask_udp(servers[0].netns(), servers[0].v4(), outside, 100, PATIENCE)?;
+            query_udp(servers[0].netns(), servers[0].v4(), outside, 100, PATIENCE)?;
         }
         // A real server can also connect to the service, and is then served by itself or by another server.
         for server in &servers {
             fetch_tcp(server.netns(), server.v4(), vip, 10_000, PATIENCE)?;
-            ask_udp(server.netns(), server.v4(), vip, 100, PATIENCE)?;
+            query_udp(server.netns(), server.v4(), vip, 100, PATIENCE)?;
         }
         Ok(())
     };
@@ -152,12 +153,12 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     let drained = lab.host(1).onemac(&["drain"])?;
     ensure!(drained.code == 0, "{drained:?}");
     lab.wait_settled()?;
-    visitors.ask()?;
-    visitors6.ask()?;
+    visitors.request()?;
+    visitors6.request()?;
     own()?;
     lab.host(1).onemac(&["resume"])?;
     lab.wait_settled()?;
-    visitors.ask()?;
+    visitors.request()?;
 
     // Another program flushes the rules. The gateway interface must never be up without the rule that masks its MAC
     // address.
@@ -168,21 +169,21 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     let restarted = lab.host(1).onemac(&["restart"])?;
     ensure!(restarted.code == 0, "{restarted:?}");
     lab.wait_settled()?;
-    visitors.ask()?;
+    visitors.request()?;
     own()?;
-    let learned = lab.switch().learned(GATEWAY_MAC)?;
+    let learned = lab.switch().learned_port(GATEWAY_MAC)?;
     ensure!(learned.is_none(), "the switch has learned the gateway's MAC address: {learned:?}");
 
     // A director fails. The others must map its connections to the same servers, whichever end sends first.
-    let come = |(port, listeners): (u16, &Vec<TcpListener>)| Readers::come(&lab, port, listeners, 24);
+    let come = |(port, listeners): (u16, &Vec<TcpListener>)| Readers::connect(&lab, port, listeners, 24);
     let mut readers =
-        (NEWS..).zip(listeners.iter().chain(listeners.last())).map(come).collect::<Result<Vec<_>>>()?;
+        (PUSH_PORT..).zip(listeners.iter().chain(listeners.last())).map(come).collect::<Result<Vec<_>>>()?;
     lab.host(2).power_off()?;
     lab.wait_settled()?;
     readers.iter_mut().try_for_each(Readers::read)?;
-    visitors.ask()?;
-    visitors6.ask()?;
-    Visitors::come_from(lab.clients(), client_v4(30), 80)?;
+    visitors.request()?;
+    visitors6.request()?;
+    HttpClients::connect_from_addresses(lab.clients(), client_v4(30), 80)?;
     own()?;
 
     // `clean` removes everything that a killed agent leaves behind.
@@ -204,17 +205,18 @@ fn reload_adds_and_removes_gateway() -> Result<()> {
     let mut plan = Plan { gossip_network: true, ..Plan::hosts(2).lease("2s") };
     let (_, web) = EXAMPLE.split_once("\nservices:\n").context("no services")?;
     let gateway = web.lines().find(|line| line.contains("gateway:")).context("no gateway")?;
-    let mut with = plan.definition.clone();
+    let mut with = plan.config.clone();
     with.more = format!("services:\n{web}");
-    plan.definition.more = with.more.replace(gateway, "      snat: true");
+    plan.config.more = with.more.replace(gateway, "      snat: true");
     let lab = Lab::build(&plan)?;
-    let _servers = (1..=SERVERS).map(|n| RealServer::start_behind(&lab, n)).collect::<Result<Vec<_>>>()?;
+    let _servers =
+        (1..=SERVERS).map(|n| RealServer::start_behind_directors(&lab, n)).collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     wait_healthy(&lab, &[1, 2])?;
-    Visitors::come_from(lab.clients(), client_v4(20), 80)?;
-    for (definition, has_gateway) in [(&with, true), (&plan.definition, false)] {
-        lab.hosts().iter().try_for_each(|host| host.write_definition(definition))?;
+    HttpClients::connect_from_addresses(lab.clients(), client_v4(20), 80)?;
+    for (config, has_gateway) in [(&with, true), (&plan.config, false)] {
+        lab.hosts().iter().try_for_each(|host| host.write_config(config))?;
         for host in lab.hosts() {
             let reloaded = host.onemac(&["reload"])?;
             ensure!(reloaded.code == 0, "{reloaded:?}");
@@ -228,7 +230,7 @@ fn reload_adds_and_removes_gateway() -> Result<()> {
         lab.wait_settled()?;
         let served = || {
             lab.wait_until("clients to be served", PATIENCE, || {
-                Visitors::come_from(lab.clients(), client_v4(20), 80).map(|_| true)
+                HttpClients::connect_from_addresses(lab.clients(), client_v4(20), 80).map(|_| true)
             })
         };
         served()?;
@@ -251,7 +253,7 @@ fn reload_adds_and_removes_gateway() -> Result<()> {
 struct Readers(Vec<(TcpStream, TcpStream)>);
 
 impl Readers {
-    fn come(lab: &Lab, port: u16, listeners: &[TcpListener], count: u16) -> Result<Self> {
+    fn connect(lab: &Lab, port: u16, listeners: &[TcpListener], count: u16) -> Result<Self> {
         let vip = SocketAddr::new(addr::VIP4.into(), port);
         let connect = |client| connect_from(client, vip, PATIENCE);
         let mut clients: Vec<TcpStream> =

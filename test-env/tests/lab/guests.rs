@@ -24,7 +24,7 @@ fn guest(lab: &Lab, host: &Host, plug: &str) -> Result<(Netns, Prober)> {
     for address in &all {
         netns.ip(&format!("addr add {address}/{} dev eth0", if address.is_ipv4() { 24 } else { 64 }))?;
     }
-    let prober = Prober::at(&netns, all);
+    let prober = Prober::with_clients(&netns, all);
     Ok((netns, prober))
 }
 
@@ -33,7 +33,7 @@ fn guest(lab: &Lab, host: &Host, plug: &str) -> Result<(Netns, Prober)> {
 #[ignore = "needs root"]
 fn bridged_guests_are_served_by_all_hosts() -> Result<()> {
     let mut plan = Plan::hosts(3);
-    plan.definition.hosts[0].interface = "br0".into();
+    plan.config.hosts[0].interface = "br0".into();
     let lab = Lab::build(&plan)?;
     let host = lab.host(1);
     host.netns().ip(&format!(
@@ -42,18 +42,18 @@ fn bridged_guests_are_served_by_all_hosts() -> Result<()> {
         host.v4(),
         host.v6()
     ))?;
-    host.route_by("br0")?;
+    host.restore_routes_via("br0")?;
     lab.start_nameservers()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     let plug = "link add guest type veth peer name eth0 netns GUEST\nlink set guest master br0 up";
     let (_netns, prober) = guest(&lab, host, plug)?;
     lab.wait_until("the guest is served", PATIENCE, || {
-        prober.udp()?.ensure_once("a guest")?;
+        prober.udp()?.ensure_answered_once("a guest")?;
         Ok(true)
     })?;
     let log = prober.tcp()?;
-    log.ensure_once("a guest by TCP")?;
+    log.ensure_answered_once("a guest by TCP")?;
     ensure!(log.shares().len() == 3, "{:?}", log.shares());
     Ok(())
 }
@@ -81,9 +81,9 @@ fn doctor_reports_macvlan_guests() -> Result<()> {
         "link set eth1 up\naddr add 10.99.0.2/30 dev eth1\nroute add {}/32 via 10.99.0.1",
         addr::VIP4
     ))?;
-    let prober = Prober::at(&netns, vec!["10.99.0.2".parse()?]);
+    let prober = Prober::with_clients(&netns, vec!["10.99.0.2".parse()?]);
     lab.wait_until("the guest is served by its host", PATIENCE, || {
-        prober.udp()?.ensure_once("a guest with a second card")?;
+        prober.udp()?.ensure_answered_once("a guest with a second card")?;
         Ok(true)
     })
     .map(drop)

@@ -8,7 +8,7 @@ use std::{env, fs};
 
 use anyhow::{Context, Result, bail, ensure};
 use onemac_test_env::dns::Prober;
-use onemac_test_env::machine::{RETRY_LOG, undisturbed};
+use onemac_test_env::machine::{RETRY_LOG, retry_on_disturbance};
 use onemac_test_env::{
     Capture, Lab, LossOrDelay, Plan, SafetyViolation, addr, client_v4, client_v6, fetch_tcp, ping_all, run,
 };
@@ -31,8 +31,8 @@ fn host_is_reachable_and_switch_learns_its_mac() -> Result<()> {
         assert_eq!(fetch_tcp(lab.clients(), client, (server, 9000).into(), 200_000, PATIENCE)?, "h2");
     }
     assert!(!tap.stop()?.is_empty());
-    assert_eq!(lab.switch().learned(&host.mac())?, Some(host.port()));
-    assert_eq!(lab.switch().learned(addr::CLUSTER_MAC)?, None);
+    assert_eq!(lab.switch().learned_port(&host.mac())?, Some(host.port()));
+    assert_eq!(lab.switch().learned_port(addr::CLUSTER_MAC)?, None);
     Ok(())
 }
 
@@ -42,7 +42,7 @@ fn fdb_watch_detects_briefly_learned_mac() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let mut watch = lab.switch().watch(lab.dir())?;
     let stranger = "02:00:00:00:99:99";
-    assert!(watch.sightings(stranger)?.is_empty());
+    assert!(watch.changes_for_mac(stranger)?.is_empty());
     let frame = onemac_test_env::frames::arp_request(
         onemac_test_env::frames::mac(stranger),
         "192.0.2.99".parse()?,
@@ -50,11 +50,11 @@ fn fdb_watch_detects_briefly_learned_mac() -> Result<()> {
     );
     onemac_test_env::frames::Injector::open(lab.neighbour(), "eth0")?.send(&frame)?;
     lab.wait_until("the switch learns the stranger", PATIENCE, || {
-        Ok(lab.switch().learned(stranger)?.is_some())
+        Ok(lab.switch().learned_port(stranger)?.is_some())
     })?;
     lab.switch().netns().ip("link set lan down")?;
-    assert_eq!(lab.switch().learned(stranger)?, None);
-    assert!(!watch.sightings(stranger)?.is_empty());
+    assert_eq!(lab.switch().learned_port(stranger)?, None);
+    assert!(!watch.changes_for_mac(stranger)?.is_empty());
     Ok(())
 }
 
@@ -100,12 +100,12 @@ fn duplicate_reply_fails_during_a_stall() -> Result<()> {
         // Every other query is lost as well, which on its own would allow a retry.
         inject(&lab, "udp dport 53 numgen inc mod 2 == 0 drop; udp dport 53 dup to h1")?;
         let prober = Prober::new(lab.clients(), 5, 0);
-        let checked = undisturbed(|| {
+        let checked = retry_on_disturbance(|| {
             let watch = prober.watch(INTERVAL)?;
             stall()?;
-            watch.stop()?.ensure_once("with duplicates")
+            watch.stop()?.ensure_answered_once("with duplicates")
         });
-        let unchecked = undisturbed::<()>(|| {
+        let unchecked = retry_on_disturbance::<()>(|| {
             let _watch = prober.watch(INTERVAL)?;
             stall()?;
             Err(LossOrDelay("a lease expired before the test checked for duplicates".into()).into())
@@ -125,13 +125,13 @@ fn loss_during_a_stall_is_retried_and_counted() -> Result<()> {
         let lab = start_lab()?;
         inject(&lab, "udp dport 53 numgen inc mod 2 == 0 drop")?;
         let first = Cell::new(true);
-        undisturbed(|| {
+        retry_on_disturbance(|| {
             if !first.replace(false) {
                 return Ok(());
             }
             let watch = Prober::new(lab.clients(), 5, 0).watch(INTERVAL)?;
             stall()?;
-            watch.stop()?.ensure_once("with loss")
+            watch.stop()?.ensure_answered_once("with loss")
         })
     })
 }
@@ -139,7 +139,7 @@ fn loss_during_a_stall_is_retried_and_counted() -> Result<()> {
 #[test]
 fn other_errors_are_not_retried_during_a_stall() -> Result<()> {
     expect_retries(0, || {
-        let result = undisturbed::<()>(|| {
+        let result = retry_on_disturbance::<()>(|| {
             stall()?;
             bail!("two hosts own the same slice")
         });

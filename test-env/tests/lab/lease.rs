@@ -5,7 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::machine::undisturbed;
+use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::{Host, Lab, Plan, dns::Prober, generation};
 use parking_lot::Mutex;
 
@@ -18,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const QUIET: Duration = Duration::from_secs(3);
 
 fn ensure_served(lab: &Lab, when: &str) -> Result<()> {
-    Prober::new(lab.clients(), 100, 100).udp()?.ensure_once(when)
+    Prober::new(lab.clients(), 100, 100).udp()?.ensure_answered_once(when)
 }
 
 fn lease_ms(host: &Host) -> Result<u64> {
@@ -36,7 +36,7 @@ fn holds_a_lease(host: &Host) -> Result<bool> {
 fn hosts_with_a_slow_heartbeat_serve_and_miss_no_probes() -> Result<()> {
     let _alone = ALONE.lock();
     let mut plan = Plan::hosts(3).lease("10s");
-    plan.definition.heartbeat = Some("2s".into());
+    plan.config.heartbeat = Some("2s".into());
     let lab = Lab::start(&plan)?;
     // Wait long enough for more probes than the probe history holds.
     sleep(Duration::from_secs(20));
@@ -50,7 +50,7 @@ fn hosts_with_a_slow_heartbeat_serve_and_miss_no_probes() -> Result<()> {
 #[ignore = "needs root"]
 fn lease_renewal_commits_no_transactions() -> Result<()> {
     let _alone = ALONE.lock();
-    undisturbed(renews_and_commits_nothing)
+    retry_on_disturbance(renews_and_commits_nothing)
 }
 
 fn renews_and_commits_nothing() -> Result<()> {
@@ -87,7 +87,7 @@ fn renews_and_commits_nothing() -> Result<()> {
 #[ignore = "needs root"]
 fn lease_survives_large_ruleset_loads() -> Result<()> {
     let _alone = ALONE.lock();
-    undisturbed(keeps_its_lease_beside_large_rulesets)
+    retry_on_disturbance(keeps_its_lease_beside_large_rulesets)
 }
 
 fn keeps_its_lease_beside_large_rulesets() -> Result<()> {

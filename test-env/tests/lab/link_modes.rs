@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::Prober;
 use onemac_test_env::frames::{self, Injector, mac};
-use onemac_test_env::{Capture, Frame, Host, Lab, Netns, OpenVswitch, Plan, addr, neighbour_v6, warns_of};
+use onemac_test_env::{Capture, Frame, Host, Lab, Netns, OpenVswitch, Plan, addr, has_warning, neighbour_v6};
 use onemac_testkit::frames::{checksum, ethernet_ip, ip4};
 
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 2, 53);
@@ -17,7 +17,7 @@ const IGMP: u8 = 2;
 const LOST: &str = "h2 is not receiving VIP traffic";
 
 /// Sends a single IGMP general query. Machines may take up to a second to respond.
-fn ask(querier: &Netns, from: (&str, Ipv4Addr)) -> Result<()> {
+fn send_igmp_query(querier: &Netns, from: (&str, Ipv4Addr)) -> Result<()> {
     let mut query = [0x11, 10, 0, 0, 0, 0, 0, 0, 2, 125, 0, 0];
     let sum = checksum(&query).to_be_bytes();
     query[2..4].copy_from_slice(&sum);
@@ -38,7 +38,7 @@ fn wait_members(lab: &Lab, when: &str, hosts: &[usize]) -> Result<()> {
 /// Checks that all clients are served, and that ports without group members receive none of their packets.
 fn ensure_served(lab: &Lab, when: &str, outsiders: &[&Netns]) -> Result<()> {
     let taps = outsiders.iter().map(|netns| Capture::start(netns, "eth0")).collect::<Result<Vec<_>>>()?;
-    Prober::new(lab.clients(), 60, 60).udp()?.ensure_once(when)?;
+    Prober::new(lab.clients(), 60, 60).udp()?.ensure_answered_once(when)?;
     for tap in taps {
         let heard = queries(&tap.stop()?, "igmp").len();
         ensure!(heard == 0, "{when}: {heard} queries to the cluster reached somebody else");
@@ -49,7 +49,7 @@ fn ensure_served(lab: &Lab, when: &str, outsiders: &[&Netns]) -> Result<()> {
 /// Returns the source addresses of the received frames that are addressed to the cluster MAC.
 fn queries(frames: &[Frame], link: &str) -> Vec<IpAddr> {
     let cluster_mac = mac(addr::cluster_mac(link));
-    let to_cluster = |data: &[u8]| frames::ends(data).is_some_and(|(_, to)| to == cluster_mac);
+    let to_cluster = |data: &[u8]| frames::mac_addresses(data).is_some_and(|(_, to)| to == cluster_mac);
     let came = frames.iter().filter(|frame| !frame.outgoing && to_cluster(&frame.data));
     came.filter_map(|frame| frames::addresses(&frame.data)).map(|(client, _)| client).collect()
 }
@@ -87,7 +87,7 @@ fn snooping_switch_tracks_group_membership() -> Result<()> {
         (lab.router(), (addr::ROUTER_MAC, addr::ROUTER4)),
     ] {
         lab.switch().forget_members()?;
-        ask(querier, from)?;
+        send_igmp_query(querier, from)?;
         wait_members(&lab, "after a query", &[1, 2, 3])?;
     }
     lab.host(2).start_agent()?;
@@ -116,7 +116,7 @@ fn snooping_switch_tracks_group_membership() -> Result<()> {
 fn wait_floods(lab: &Lab, link: &str, wanted: [bool; 2]) -> Result<()> {
     lab.wait_until(&format!("the switch floods IPv4 and IPv6: {wanted:?}"), PATIENCE, || {
         let tap = Capture::start(lab.neighbour(), "eth0")?;
-        Prober::new(lab.clients(), 60, 60).udp()?.ensure_once("whether it floods or not")?;
+        Prober::new(lab.clients(), 60, 60).udp()?.ensure_answered_once("whether it floods or not")?;
         let heard = queries(&tap.stop()?, link);
         Ok([heard.iter().any(IpAddr::is_ipv4), heard.iter().any(IpAddr::is_ipv6)] == wanted)
     })
@@ -160,7 +160,7 @@ fn snooping_linux_bridge_forwards_only_to_router_ports() -> Result<()> {
     lab.wait_until("all say that nobody is reached", PATIENCE, || {
         for host in lab.hosts() {
             let status = host.status()?;
-            ensure!(warns_of(&status, "no host receives the probes"), "{}", status["warnings"]);
+            ensure!(has_warning(&status, "no host receives the probes"), "{}", status["warnings"]);
         }
         Ok(true)
     })?;
@@ -171,7 +171,7 @@ fn snooping_linux_bridge_forwards_only_to_router_ports() -> Result<()> {
     wait_floods(&lab, "igmp", [false, false])?;
     let host = lab.host(2);
     // Without a querier the bridge floods again.
-    lab.blind(&[(host, LOST)], || router(host, 0), || querier(0))
+    lab.delivery_failures(&[(host, LOST)], || router(host, 0), || querier(0))
 }
 
 #[test]
@@ -184,7 +184,11 @@ fn open_vswitch_floods_cluster_mac_by_default() -> Result<()> {
     lab.wait_settled()?;
     wait_floods(&lab, "unicast", [true, true])?;
     let port = lab.host(2).port();
-    lab.blind(&[(lab.host(2), LOST)], || ovs.flood(&port, false), || ovs.flood(&port, true))
+    lab.delivery_failures(
+        &[(lab.host(2), LOST)],
+        || ovs.set_flooding(&port, false),
+        || ovs.set_flooding(&port, true),
+    )
 }
 
 /// Like the Linux bridge, Open vSwitch looks up groups by IP address.
@@ -209,5 +213,5 @@ fn snooping_open_vswitch_forwards_to_configured_ports() -> Result<()> {
     (1..=3).try_for_each(|host| named(host, true))?;
     ovs.configure("set bridge ovs0 other_config:mcast-snooping-disable-flood-unregistered=true")?;
     wait_floods(&lab, "igmp", [false, false])?;
-    lab.blind(&[(lab.host(2), LOST)], || named(2, false), || named(2, true))
+    lab.delivery_failures(&[(lab.host(2), LOST)], || named(2, false), || named(2, true))
 }

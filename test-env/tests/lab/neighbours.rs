@@ -8,14 +8,14 @@ use anyhow::{Result, ensure};
 use onemac_test_env::frames::{self, Injector, Mac, mac};
 use onemac_test_env::{Capture, Lab, Plan, addr, neighbour_v4, neighbour_v6};
 
-const ASKERS: u8 = 50;
+const REQUESTERS: u8 = 50;
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Maps each requester to the source MACs of the hosts that replied with the cluster MAC for the VIP.
-type Answers = BTreeMap<IpAddr, Vec<Mac>>;
+type Replies = BTreeMap<IpAddr, Vec<Mac>>;
 
-fn answers(tap: &[onemac_test_env::Frame], cluster_mac: Mac) -> Result<Answers> {
-    let mut answers = Answers::new();
+fn answers(tap: &[onemac_test_env::Frame], cluster_mac: Mac) -> Result<Replies> {
+    let mut answers = Replies::new();
     for frame in tap.iter().filter(|frame| !frame.outgoing) {
         let told = frames::arp(&frame.data)
             .filter(|arp| arp.reply && arp.sender == addr::VIP4)
@@ -24,7 +24,7 @@ fn answers(tap: &[onemac_test_env::Frame], cluster_mac: Mac) -> Result<Answers> 
                 let (asker, target, link) = frames::neighbour_advert(&frame.data)?;
                 (target == addr::VIP6).then_some((IpAddr::from(asker), link))
             });
-        if let (Some((asker, link)), Some((source, _))) = (told, frames::ends(&frame.data)) {
+        if let (Some((asker, link)), Some((source, _))) = (told, frames::mac_addresses(&frame.data)) {
             ensure!(link == cluster_mac, "{asker} was told {link:02x?}");
             answers.entry(asker).or_default().push(source);
         }
@@ -34,11 +34,11 @@ fn answers(tap: &[onemac_test_env::Frame], cluster_mac: Mac) -> Result<Answers> 
 
 /// Sends one request from every requester, and fails unless each gets exactly one reply. Returns the hosts that
 /// replied.
-fn ask_all(lab: &Lab, cluster_mac: Mac, destination: Option<Mac>) -> Result<BTreeSet<Mac>> {
+fn resolve_from_all(lab: &Lab, cluster_mac: Mac, destination: Option<Mac>) -> Result<BTreeSet<Mac>> {
     let tap = Capture::start(lab.neighbour(), "eth0")?;
     let wire = Injector::open(lab.neighbour(), "eth0")?;
     let source = mac(addr::NEIGHBOUR_MAC);
-    let (v4, v6) = (neighbour_v4(ASKERS), neighbour_v6(ASKERS));
+    let (v4, v6) = (neighbour_v4(REQUESTERS), neighbour_v6(REQUESTERS));
     for asker in &v4 {
         let mut frame = frames::arp_request(source, *asker, addr::VIP4);
         if let Some(destination) = destination {
@@ -53,7 +53,7 @@ fn ask_all(lab: &Lab, cluster_mac: Mac, destination: Option<Mac>) -> Result<BTre
         }
         wire.send(&frame)?;
     }
-    let all = usize::from(ASKERS) * 2;
+    let all = usize::from(REQUESTERS) * 2;
     lab.wait_until("every asker has an answer", PATIENCE, || {
         let told = tap.count(|frame| {
             !frame.outgoing
@@ -103,29 +103,29 @@ fn startup_updates_stale_neighbour_entries() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn each_requester_gets_one_reply_before_and_after_failover() -> Result<()> {
-    shared_and_healed("unicast")
+    check_replies_across_failover("unicast")
 }
 
 #[test]
 #[ignore = "needs root"]
 fn each_requester_gets_one_reply_in_multicast_modes() -> Result<()> {
-    addr::GROUP_MODES.into_iter().try_for_each(shared_and_healed)
+    addr::MULTICAST_MODES.into_iter().try_for_each(check_replies_across_failover)
 }
 
-fn shared_and_healed(link: &str) -> Result<()> {
+fn check_replies_across_failover(link: &str) -> Result<()> {
     let lab = Lab::build(&Plan::hosts(4).link(link))?;
     let cluster_mac = mac(addr::cluster_mac(link));
     lab.start_agents()?;
     lab.wait_settled()?;
     let all: BTreeSet<Mac> = lab.hosts().iter().map(|host| mac(&host.mac())).collect();
     // With 100 requesters, the probability that one of the four hosts owns none of them is 4·(3/4)^100.
-    assert_eq!(ask_all(&lab, cluster_mac, None)?, all);
+    assert_eq!(resolve_from_all(&lab, cluster_mac, None)?, all);
     // Neighbours refresh their entries by sending requests directly to the cluster MAC.
-    assert_eq!(ask_all(&lab, cluster_mac, Some(cluster_mac))?, all);
+    assert_eq!(resolve_from_all(&lab, cluster_mac, Some(cluster_mac))?, all);
     lab.host(3).power_off()?;
     lab.wait_settled()?;
     let three: BTreeSet<Mac> = all.iter().copied().filter(|host| *host != mac(&lab.host(3).mac())).collect();
-    assert_eq!(ask_all(&lab, cluster_mac, None)?, three);
+    assert_eq!(resolve_from_all(&lab, cluster_mac, None)?, three);
     Ok(())
 }
 

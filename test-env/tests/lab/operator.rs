@@ -9,14 +9,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::dns::Prober;
-use onemac_test_env::machine::undisturbed;
+use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::{Host, Lab, Plan, addr, owned_slices};
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Runs a command on a host, and fails unless it exits with `code` and prints all the given strings.
-fn says(host: &Host, code: i32, arguments: &[&str], words: &[&str]) -> Result<String> {
+fn ensure_output(host: &Host, code: i32, arguments: &[&str], words: &[&str]) -> Result<String> {
     let ended = host.onemac(arguments)?;
     let said = format!("{}{}", ended.stdout, ended.stderr);
     ensure!(ended.code == code, "{arguments:?} ended with {:?} and said:\n{said}", ended.code);
@@ -48,7 +48,7 @@ fn connect(lab: &Lab, client: Ipv4Addr) -> Result<TcpStream> {
     })
 }
 
-fn ask(stream: &mut TcpStream) -> Result<()> {
+fn echo(stream: &mut TcpStream) -> Result<()> {
     stream.write_all(b"x")?;
     let mut answer = [0; 1];
     stream.read_exact(&mut answer).context("no answer on a living connection")
@@ -65,12 +65,12 @@ fn owner(lab: &Lab, client: IpAddr) -> Result<String> {
 #[ignore = "needs root"]
 fn drain_and_zero_weight_warn_about_udp_sessions() -> Result<()> {
     let mut plan = Plan::hosts(2);
-    plan.definition.more = "services:\n  - { name: vpn, ports: [1194], protocols: [udp] }\n".into();
+    plan.config.more = "services:\n  - { name: vpn, ports: [1194], protocols: [udp] }\n".into();
     let lab = Lab::start(&plan)?;
     let sessions = "UDP sessions (vpn)";
-    ensure!(!says(lab.host(1), 0, &["weight", "h1", "2"], &[])?.contains(sessions));
-    says(lab.host(1), 0, &["weight", "h1", "0"], &[sessions])?;
-    says(lab.host(1), 0, &["drain"], &[sessions]).map(drop)
+    ensure!(!ensure_output(lab.host(1), 0, &["weight", "h1", "2"], &[])?.contains(sessions));
+    ensure_output(lab.host(1), 0, &["weight", "h1", "0"], &[sessions])?;
+    ensure_output(lab.host(1), 0, &["drain"], &[sessions]).map(drop)
 }
 
 #[test]
@@ -78,30 +78,35 @@ fn drain_and_zero_weight_warn_about_udp_sessions() -> Result<()> {
 fn drain_resume_and_weight_work_locally_and_remotely() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let here = lab.host(1);
-    says(here, 2, &["drain", "--host", "h9"], &["h9", "h1, h2, h3"])?;
-    says(here, 2, &["drain", "--service", "dns"], &["dns", "default"])?;
-    says(here, 2, &["owner", "198.18.0.1", "--service", "a b&c"], &["`a b&c`", "default"])?;
-    says(here, 2, &["weight", "h2", "101"], &["101"])?;
-    says(here, 0, &["resume"], &["h1"])?;
+    ensure_output(here, 2, &["drain", "--host", "h9"], &["h9", "h1, h2, h3"])?;
+    ensure_output(here, 2, &["drain", "--service", "dns"], &["dns", "default"])?;
+    ensure_output(here, 2, &["owner", "198.18.0.1", "--service", "a b&c"], &["`a b&c`", "default"])?;
+    ensure_output(here, 2, &["weight", "h2", "101"], &["101"])?;
+    ensure_output(here, 0, &["resume"], &["h1"])?;
 
-    says(here, 0, &["drain", "--host", "h2", "--wait"], &["h2 is drained", "h2 has no connections left"])?;
+    ensure_output(
+        here,
+        0,
+        &["drain", "--host", "h2", "--wait"],
+        &["h2 is drained", "h2 has no connections left"],
+    )?;
     let status = here.status()?;
     ensure!(row(&status, "h2")?["state"] == "draining", "{status}");
     ensure!(owned_slices(&lab.host(2).status()?)? == 0);
     lab.wait_settled()?;
-    says(here, 0, &["drain"], &["h1"])?;
-    says(lab.host(3), 1, &["drain"], &["no other host", "h3", "resume"])?;
-    says(lab.host(3), 1, &["weight", "h3", "0"], &["no other host"])?;
-    says(lab.host(3), 0, &["resume", "--host", "h1"], &["h1"])?;
-    says(here, 0, &["resume", "--host", "h2"], &["h2"])?;
-    says(here, 0, &["weight", "h3", "2"], &["h3", "2"])?;
+    ensure_output(here, 0, &["drain"], &["h1"])?;
+    ensure_output(lab.host(3), 1, &["drain"], &["no other host", "h3", "resume"])?;
+    ensure_output(lab.host(3), 1, &["weight", "h3", "0"], &["no other host"])?;
+    ensure_output(lab.host(3), 0, &["resume", "--host", "h1"], &["h1"])?;
+    ensure_output(here, 0, &["resume", "--host", "h2"], &["h2"])?;
+    ensure_output(here, 0, &["weight", "h3", "2"], &["h3", "2"])?;
     wait_for(&lab, "h3 to own half", || Ok(owned_slices(&lab.host(3).status()?)? == 512))?;
     ensure!(row(&here.status()?, "h3")?["weight"] == 2);
 
     // A host that is down cannot receive commands, and the error says so.
     lab.host(2).kill_agent();
     wait_for(&lab, "h2 to be gone", || Ok(row(&here.status()?, "h2")?["alive"] == false))?;
-    says(here, 1, &["drain", "--host", "h2"], &["h2", "unreachable"])?;
+    ensure_output(here, 1, &["drain", "--host", "h2"], &["h2", "unreachable"])?;
     Ok(())
 }
 
@@ -109,7 +114,7 @@ fn drain_resume_and_weight_work_locally_and_remotely() -> Result<()> {
 #[ignore = "needs root"]
 fn refuses_to_drain_last_healthy_host() -> Result<()> {
     let mut plan = Plan::hosts(2);
-    plan.definition.more = "services:\n  - { name: web, ports: [80], check: { type: tcp, interval: 200ms, timeout: 200ms, fall: 2 } }\n  \
+    plan.config.more = "services:\n  - { name: web, ports: [80], check: { type: tcp, interval: 200ms, timeout: 200ms, fall: 2 } }\n  \
                             - { name: pin, ports: [82], hosts: [h2] }\n"
         .into();
     let lab = Lab::build(&plan)?;
@@ -121,10 +126,10 @@ fn refuses_to_drain_last_healthy_host() -> Result<()> {
         Ok(hosts[0]["services"]["web"]["healthy"] == true && hosts[1]["services"]["web"]["healthy"] == false)
     })?;
     let refused = ["no other host can serve web", "h2"];
-    says(lab.host(1), 1, &["drain"], &refused)?;
-    says(lab.host(1), 1, &["weight", "h1", "0"], &refused)?;
-    says(lab.host(2), 1, &["drain", "--service", "pin"], &["h2 is the last one"])?;
-    says(lab.host(2), 0, &["drain"], &["no other host is configured to serve pin"])?;
+    ensure_output(lab.host(1), 1, &["drain"], &refused)?;
+    ensure_output(lab.host(1), 1, &["weight", "h1", "0"], &refused)?;
+    ensure_output(lab.host(2), 1, &["drain", "--service", "pin"], &["h2 is the last one"])?;
+    ensure_output(lab.host(2), 0, &["drain"], &["no other host is configured to serve pin"])?;
     Ok(())
 }
 
@@ -137,11 +142,11 @@ fn startup_causes_no_false_warnings_or_hold_down() -> Result<()> {
         ensure!(!log.contains(" WARN ") && !log.contains("check the cable"), "{}:\n{log}", host.name());
     }
     let check = "{ type: tcp, interval: 200ms, timeout: 200ms, fall: 2, rise: 20 }";
-    let mut next = lab.definition().clone();
+    let mut next = lab.config().clone();
     next.more = format!("services: [{{ name: web, ports: [80], check: {check} }}, {{ name: default }}]\n");
     for host in lab.hosts() {
-        host.write_definition(&next)?;
-        says(host, 0, &["reload"], &[])?;
+        host.write_config(&next)?;
+        ensure_output(host, 0, &["reload"], &[])?;
     }
     for host in lab.hosts() {
         let mut web = Value::Null;
@@ -161,8 +166,8 @@ fn startup_causes_no_false_warnings_or_hold_down() -> Result<()> {
 fn drain_and_weight_survive_agent_restart() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let [here, two, three] = [1, 2, 3].map(|number| lab.host(number));
-    says(here, 0, &["drain", "--host", "h2"], &["h2"])?;
-    says(here, 0, &["weight", "h3", "3"], &["h3"])?;
+    ensure_output(here, 0, &["drain", "--host", "h2"], &["h2"])?;
+    ensure_output(here, 0, &["weight", "h3", "3"], &["h3"])?;
     let as_decided =
         || Ok([two, three].map(|h| h.status().and_then(|s| owned_slices(&s)).ok()) == [Some(0), Some(768)]);
     wait_for(&lab, "h3 to own three quarters", as_decided)?;
@@ -173,7 +178,7 @@ fn drain_and_weight_survive_agent_restart() -> Result<()> {
     three.start_agent()?;
     wait_for(&lab, "both to be as before", as_decided)?;
     ensure!(row(&here.status()?, "h2")?["state"] == "draining", "{}", here.status()?);
-    says(two, 0, &["resume"], &["h2"])?;
+    ensure_output(two, 0, &["resume"], &["h2"])?;
     ensure!(two.stop_agent()?.success());
     two.start_agent()?;
     wait_for(&lab, "h2 to serve", || Ok(owned_slices(&two.status()?)? > 200))
@@ -186,7 +191,7 @@ fn restart_of_joining_host_suggests_systemctl() -> Result<()> {
     let two = lab.host(2);
     two.set_cable(false)?;
     wait_for(&lab, "h2 to be out", || Ok(two.status()?["state"] == "joining"))?;
-    says(two, 1, &["restart"], &["systemctl restart onemac"])?;
+    ensure_output(two, 1, &["restart"], &["systemctl restart onemac"])?;
     two.set_cable(true)?;
     lab.wait_settled().map(drop)
 }
@@ -200,29 +205,29 @@ fn timed_out_command_is_not_executed() -> Result<()> {
     let [here, two] = [1, 2].map(|number| lab.host(number));
     two.signal_agent(Signal::SIGSTOP)?;
     // Send one command from a peer that has not yet noticed the stall, and one from the stalled host itself.
-    says(here, 1, &["weight", "h2", "7"], &["h2"])?;
-    says(two, 1, &["drain"], &["is not responding"])?;
+    ensure_output(here, 1, &["weight", "h2", "7"], &["h2"])?;
+    ensure_output(two, 1, &["drain"], &["is not responding"])?;
     two.signal_agent(Signal::SIGCONT)?;
     lab.wait_settled()?;
     let status = two.status()?;
     let me = row(&status, "h2")?;
     ensure!(me["weight"] == 1 && me["state"] == "serving", "{status}\n{}", two.agent_log(50));
-    says(two, 0, &["weight", "h2", "2"], &["h2"])?;
-    says(here, 0, &["drain", "--host", "h2"], &["h2"]).map(drop)
+    ensure_output(two, 0, &["weight", "h2", "2"], &["h2"])?;
+    ensure_output(here, 0, &["drain", "--host", "h2"], &["h2"]).map(drop)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn drain_wait_shows_progress_and_leave_can_be_cancelled() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
-    lab.start_echoes()?;
+    lab.start_echo_servers()?;
     let client = Ipv4Addr::new(198, 18, 0, 77);
     let name = owner(&lab, client.into())?;
     let host = lab.host_named(&name)?;
     let mut stream = connect(&lab, client)?;
-    ask(&mut stream)?;
+    echo(&mut stream)?;
 
-    let program = host.program()?;
+    let program = host.binary_path()?;
     let run_dir = host.run_dir();
     let mut waiting = host
         .netns()
@@ -240,22 +245,22 @@ fn drain_wait_shows_progress_and_leave_can_be_cancelled() -> Result<()> {
     ensure!(
         status["moving"][0]["connections"] == 1 || status["moving"].as_array().is_some_and(|m| m.len() > 1)
     );
-    ask(&mut stream)?;
+    echo(&mut stream)?;
     ensure!(waiting.try_wait()?.is_none(), "it did not wait");
 
     // The agent receives SIGTERM and waits for the connection to close. Then `resume` cancels the shutdown.
     host.signal_agent(Signal::SIGTERM)?;
     wait_for(&lab, "it to leave", || Ok(host.status()?["state"] == "leaving"))?;
-    ask(&mut stream)?;
-    says(host, 1, &["restart"], &["is leaving", "onemac resume"])?;
-    says(host, 0, &["resume"], &[&name])?;
+    echo(&mut stream)?;
+    ensure_output(host, 1, &["restart"], &["is leaving", "onemac resume"])?;
+    ensure_output(host, 0, &["resume"], &[&name])?;
     wait_for(&lab, "it to stay", || Ok(host.status()?["state"] == "serving"))?;
     ensure!(waiting.wait()?.code() == Some(1), "it did not notice that it waits in vain");
-    ask(&mut stream)?;
+    echo(&mut stream)?;
 
     host.signal_agent(Signal::SIGTERM)?;
     wait_for(&lab, "it to leave", || Ok(host.status()?["state"] == "leaving"))?;
-    ask(&mut stream)?;
+    echo(&mut stream)?;
     drop(stream);
     let ended = host.wait_agent_exit(PATIENCE)?;
     ensure!(ended.success(), "{ended}: {}", host.agent_log(20));
@@ -267,10 +272,10 @@ fn drain_wait_shows_progress_and_leave_can_be_cancelled() -> Result<()> {
 fn reload_waits_for_all_hosts_and_rejects_invalid_config() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3))?;
     let (first, second) = (lab.host(1), lab.host(2));
-    let mut good = lab.definition().clone();
+    let mut good = lab.config().clone();
     good.hosts.pop();
-    first.write_definition(&good)?;
-    second.write_definition(&good)?;
+    first.write_config(&good)?;
+    second.write_config(&good)?;
     first.start_agent()?;
     second.start_agent()?;
     let serves = |host: &Host, slices: u64| -> Result<bool> {
@@ -278,39 +283,39 @@ fn reload_waits_for_all_hosts_and_rejects_invalid_config() -> Result<()> {
     };
     wait_for(&lab, "two hosts to serve", || Ok(serves(first, 512)? && serves(second, 512)?))?;
 
-    std::fs::write(first.definition_path(), format!("{good}\nsliices: 7\n"))?;
-    says(first, 2, &["reload"], &["sliices", "slices"])?;
+    std::fs::write(first.config_path(), format!("{good}\nsliices: 7\n"))?;
+    ensure_output(first, 2, &["reload"], &["sliices", "slices"])?;
     let mut other = good.clone();
     other.slices = 256;
     other.heartbeat = Some("50ms".into());
-    first.write_definition(&other)?;
-    says(first, 2, &["reload"], &["slices", "timing.heartbeat", "nothing was changed"])?;
-    first.write_definition(&good)?;
-    says(first, 0, &["reload"], &["has not changed"])?;
+    first.write_config(&other)?;
+    ensure_output(first, 2, &["reload"], &["slices", "timing.heartbeat", "nothing was changed"])?;
+    first.write_config(&good)?;
+    ensure_output(first, 0, &["reload"], &["has not changed"])?;
 
     // Add a VIP and change a weight.
     let mut next = good.clone();
     let vip = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 54));
     next.vips.push(vip);
     next.hosts[0].weight = 3;
-    first.write_definition(&next)?;
-    says(first, 0, &["reload"], &["h2", "onemac reload"])?;
+    first.write_config(&next)?;
+    ensure_output(first, 0, &["reload"], &["h2", "onemac reload"])?;
     ensure!(first.status()?["staged"]["waits_for"][0] == "h2", "{}", first.status()?);
     ensure!(owned_slices(&first.status()?)? == 512, "half a reload changed something");
-    second.write_definition(&next)?;
+    second.write_config(&next)?;
     second.signal_agent(nix::sys::signal::Signal::SIGHUP)?;
     wait_for(&lab, "the new weights", || Ok(serves(first, 768)? && serves(second, 256)?))?;
     let ping = || lab.clients().run("ping", &["-c1", "-W1", &vip.to_string()]).is_ok();
     wait_for(&lab, "the new address to answer", || Ok(ping()))?;
 
     // Add a third host, and remove the first host and the extra VIP.
-    let mut last = Plan::hosts(3).definition;
+    let mut last = Plan::hosts(3).config;
     last.hosts.remove(0);
-    lab.host(3).write_definition(&last)?;
+    lab.host(3).write_config(&last)?;
     lab.host(3).start_agent()?;
     for host in [first, second] {
-        host.write_definition(&last)?;
-        says(host, 0, &["reload"], &[])?;
+        host.write_config(&last)?;
+        ensure_output(host, 0, &["reload"], &[])?;
     }
     let ended = first.wait_agent_exit(PATIENCE)?;
     ensure!(ended.success(), "{ended}: {}", first.agent_log(30));
@@ -324,28 +329,28 @@ fn reload_waits_for_all_hosts_and_rejects_invalid_config() -> Result<()> {
 #[ignore = "needs root"]
 fn removed_host_keeps_connections_while_peers_restart() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3).lease("3s"))?;
-    lab.start_echoes()?;
+    lab.start_echo_servers()?;
     let of_third = (1..200).map(|n| Ipv4Addr::new(198, 18, 0, n));
     let client =
         of_third.into_iter().find(|client| owner(&lab, (*client).into()).is_ok_and(|name| name == "h3"));
     let mut stream = connect(&lab, client.context("h3 has no client")?)?;
-    ask(&mut stream)?;
-    let mut rest = lab.definition().clone();
+    echo(&mut stream)?;
+    let mut rest = lab.config().clone();
     rest.hosts.pop();
     for host in lab.hosts() {
-        host.write_definition(&rest)?;
-        says(host, 0, &["reload"], &[])?;
+        host.write_config(&rest)?;
+        ensure_output(host, 0, &["reload"], &[])?;
     }
     let third = lab.host(3);
     wait_for(&lab, "h3 to leave", || Ok(third.status()?["state"] == "leaving"))?;
     let incarnation = third.incarnation()?;
-    ask(&mut stream)?;
+    echo(&mut stream)?;
     for command in [&["restart"][..], &["resume"]] {
-        says(third, 1, command, &["h3 was removed from the configuration"])?;
+        ensure_output(third, 1, command, &["h3 was removed from the configuration"])?;
     }
-    says(lab.host(1), 0, &["restart"], &[])?;
+    ensure_output(lab.host(1), 0, &["restart"], &[])?;
     std::thread::sleep(Duration::from_secs(5));
-    ask(&mut stream)?;
+    echo(&mut stream)?;
     lab.host(2).signal_agent(Signal::SIGKILL)?;
     lab.host(2).wait_agent_exit(PATIENCE)?;
     std::thread::sleep(Duration::from_secs(5));
@@ -354,7 +359,7 @@ fn removed_host_keeps_connections_while_peers_restart() -> Result<()> {
         || Ok(owned_slices(&lab.host(1).status()?)? == 512 && owned_slices(&lab.host(2).status()?)? == 512);
     wait_for(&lab, "h2 to be back", both)?;
     std::thread::sleep(Duration::from_secs(5));
-    ask(&mut stream)?;
+    echo(&mut stream)?;
     ensure!(third.incarnation()? == incarnation, "h3 has lost its lease: {}", third.agent_log(20));
     drop(stream);
     ensure!(third.wait_agent_exit(PATIENCE)?.success(), "{}", third.agent_log(20));
@@ -368,15 +373,15 @@ fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("10s"))?;
     let host = lab.host(2);
     let [program, other] = ["program", "other"].map(|name| lab.dir().join(name));
-    std::fs::copy(host.program()?, &program)?;
-    host.install_program(&program)?;
+    std::fs::copy(host.binary_path()?, &program)?;
+    host.install_binary(&program)?;
     lab.start_agents()?;
     lab.wait_settled()?;
     let before = host.status()?;
-    says(host, 0, &["restart"], &["h2", "without interrupting traffic"])?;
+    ensure_output(host, 0, &["restart"], &["h2", "without interrupting traffic"])?;
     // A second restart follows immediately, as when a package upgrade restarts the agent and then the operator does
     // too.
-    says(host, 0, &["restart"], &["without interrupting traffic"])?;
+    ensure_output(host, 0, &["restart"], &["without interrupting traffic"])?;
     lab.wait_settled()?;
     // The number of open files fluctuates, but only descriptors that leak across restarts would accumulate.
     let open = || -> Result<usize> {
@@ -385,7 +390,7 @@ fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
     };
     let files = open()?;
     for _ in 0..5 {
-        says(host, 0, &["restart"], &["without interrupting traffic"])?;
+        ensure_output(host, 0, &["restart"], &["without interrupting traffic"])?;
         lab.wait_settled()?;
     }
     ensure!(open()? < files + 5, "{files} open files became {}", open()?);
@@ -397,45 +402,45 @@ fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
     ensure!(owned_slices(&before)? == owned_slices(&after)?);
 
     // The agent could not start with this configuration, so it refuses to restart and keeps running.
-    std::fs::write(host.definition_path(), "cluster: [")?;
-    says(host, 2, &["restart"], &["rejects the configuration", "keeps running"])?;
+    std::fs::write(host.config_path(), "cluster: [")?;
+    ensure_output(host, 2, &["restart"], &["rejects the configuration", "keeps running"])?;
     ensure!(host.status()?["run"] == after["run"]);
-    host.write_definition(lab.definition())?;
+    host.write_config(lab.config())?;
 
     // It also refuses if the file differs from the active configuration, because the incarnation could not be
     // preserved.
-    let other_weight = lab.definition().to_string().replacen("weight: 1", "weight: 2", 1);
-    ensure!(other_weight != lab.definition().to_string());
-    std::fs::write(host.definition_path(), other_weight)?;
-    says(
+    let other_weight = lab.config().to_string().replacen("weight: 1", "weight: 2", 1);
+    ensure!(other_weight != lab.config().to_string());
+    std::fs::write(host.config_path(), other_weight)?;
+    ensure_output(
         host,
         2,
         &["restart"],
         &["differs from the active configuration", "onemac reload", "keeps running"],
     )?;
     ensure!(host.status()?["run"] == after["run"]);
-    host.write_definition(lab.definition())?;
+    host.write_config(lab.config())?;
 
     // It also refuses to restart into a binary with a different protocol version.
     let script =
         "#!/bin/sh\nif [ \"$1\" = --version ]; then echo 'onemac 99.0.0 (protocol 99)'; exit; fi\nexec";
     std::fs::write(&other, format!("{script} {} \"$@\"\n", program.display()))?;
     std::fs::set_permissions(&other, PermissionsExt::from_mode(0o755))?;
-    host.install_program(&other)?;
-    says(
+    host.install_binary(&other)?;
+    ensure_output(
         host,
         1,
         &["restart"],
         &["onemac 99.0.0 (protocol 99)", "systemctl restart onemac", "keeps running"],
     )?;
-    host.install_program(&program)?;
+    host.install_binary(&program)?;
     ensure!(host.status()?["run"] == after["run"]);
 
     // If the agent is killed after the file has changed, it resumes with the active configuration and then reads the
     // file. An invalid file has no effect.
-    let more = lab.definition().to_string().replacen("weight: 1", "weight: 3", 1);
+    let more = lab.config().to_string().replacen("weight: 1", "weight: 3", 1);
     for (file, staged) in [("cluster: [".to_owned(), false), (more, true)] {
-        std::fs::write(host.definition_path(), file)?;
+        std::fs::write(host.config_path(), file)?;
         host.kill_agent();
         host.start_agent()?;
         wait_for(&lab, "it to go on", || {
@@ -444,11 +449,11 @@ fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
             Ok(back["staged"].is_object() == staged)
         })?;
     }
-    host.write_definition(lab.definition())?;
-    says(host, 0, &["reload"], &["has not changed"])?;
+    host.write_config(lab.config())?;
+    ensure_output(host, 0, &["reload"], &["has not changed"])?;
 
     // An agent that is killed and restarted within its lease keeps its incarnation and its drain state.
-    says(host, 0, &["drain"], &[])?;
+    ensure_output(host, 0, &["drain"], &[])?;
     lab.wait_settled()?;
     host.kill_agent();
     host.start_agent()?;
@@ -466,12 +471,12 @@ fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn restart_keeps_incarnation_in_majority_mode() -> Result<()> {
-    undisturbed(every_host_restarts_under_majority)
+    retry_on_disturbance(every_host_restarts_under_majority)
 }
 
 fn every_host_restarts_under_majority() -> Result<()> {
     let mut plan = Plan::hosts(3);
-    plan.definition.more = "partition: majority\n".to_owned();
+    plan.config.more = "partition: majority\n".to_owned();
     let lab = Lab::start(&plan)?;
     // The other hosts keep serving their own clients in any case, but a host that loses its lease serves none.
     let watch = Prober::new(lab.clients(), 100, 100).watch(Duration::from_millis(100))?;
@@ -479,7 +484,7 @@ fn every_host_restarts_under_majority() -> Result<()> {
         // A peer counts towards the quorum only after it has been acknowledging for a full expiry period.
         std::thread::sleep(Duration::from_secs(5));
         let before = host.status()?;
-        says(host, 0, &["restart"], &[&host.name(), "without interrupting traffic"])?;
+        ensure_output(host, 0, &["restart"], &[&host.name(), "without interrupting traffic"])?;
         lab.wait_settled()?;
         let after = host.status()?;
         ensure!(before["run"] != after["run"], "it was not started anew: {after}");
@@ -491,7 +496,7 @@ fn every_host_restarts_under_majority() -> Result<()> {
         ensure!(owned_slices(&before)? == owned_slices(&after)?, "{before} {after}");
     }
     let log = watch.stop()?;
-    log.ensure_never_twice("through the restarts")?;
+    log.ensure_no_duplicates("through the restarts")?;
     // A restart may drop a few queries that are in flight. A host that lost its lease would serve no clients for longer
     // than the expiry, which would drop hundreds.
     eprintln!("{} of {} queries were lost in three restarts", log.lost(), log.queries());

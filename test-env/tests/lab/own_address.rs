@@ -12,12 +12,12 @@ const PATIENCE: Duration = Duration::from_secs(20);
 const PORT: u16 = 9000;
 
 /// A long-lived connection to a host's own address that is used periodically.
-struct Line {
+struct HostConnection {
     stream: BufReader<TcpStream>,
     what: String,
 }
 
-impl Line {
+impl HostConnection {
     fn open(lab: &Lab, client: IpAddr, host: &Host, address: IpAddr) -> Result<Self> {
         let what = format!("the connection of {client} to {address}");
         let stream = lab.clients().within(|| {
@@ -38,7 +38,7 @@ impl Line {
         Ok(line)
     }
 
-    fn use_it(&mut self, when: &str) -> Result<()> {
+    fn exchange(&mut self, when: &str) -> Result<()> {
         let mut exchange = || -> Result<()> {
             writeln!(self.stream.get_mut(), "1000")?;
             self.stream.read_exact(&mut [0; 1000])?;
@@ -56,8 +56,8 @@ fn host_address_is_unaffected_by_agent_lifecycle() -> Result<()> {
     let _server = host.start_server(PORT)?;
     let addresses: [IpAddr; 2] = [host.v4().into(), host.v6().into()];
     let mut lines = vec![
-        Line::open(&lab, client_v4(1)[0], host, addresses[0])?,
-        Line::open(&lab, client_v6(1)[0], host, addresses[1])?,
+        HostConnection::open(&lab, client_v4(1)[0], host, addresses[0])?,
+        HostConnection::open(&lab, client_v6(1)[0], host, addresses[1])?,
     ];
     let mut pings = Vec::new();
     for address in addresses {
@@ -69,14 +69,14 @@ fn host_address_is_unaffected_by_agent_lifecycle() -> Result<()> {
     }
     let mut check = |when: &str| {
         for line in &mut lines {
-            line.use_it(when)?;
+            line.exchange(when)?;
         }
         // New connections must work too. Flushing the cache forces the neighbour to resolve the host's MAC address
         // again.
         lab.neighbour().ip("neigh flush all")?;
         for (client, address) in [(client_v4(2)[1], addresses[0]), (client_v6(2)[1], addresses[1])] {
-            Line::open(&lab, client, host, address)
-                .and_then(|mut line| line.use_it(when))
+            HostConnection::open(&lab, client, host, address)
+                .and_then(|mut line| line.exchange(when))
                 .context(when.to_owned())?;
         }
         Ok::<(), anyhow::Error>(())
@@ -100,7 +100,7 @@ fn host_address_is_unaffected_by_agent_lifecycle() -> Result<()> {
     let clean = host.onemac(&["clean"])?;
     ensure!(clean.code == 0, "{clean:?}");
     check("after the clean")?;
-    pings.into_iter().try_for_each(Pinger::ensure_undisturbed)
+    pings.into_iter().try_for_each(Pinger::ensure_answered_once)
 }
 
 #[test]
@@ -140,11 +140,11 @@ fn routing_hosts_do_not_forward_flooded_frames() -> Result<()> {
         }
     }
     // A reply to a later packet for the VIP proves that the earlier frames have been delivered.
-    let prober = onemac_test_env::dns::Prober::at(
+    let prober = onemac_test_env::dns::Prober::with_clients(
         lab.neighbour(),
         vec![addr::NEIGHBOUR4.into(), addr::NEIGHBOUR6.into()],
     );
-    prober.udp()?.ensure_once("UDP from the LAN")?;
+    prober.udp()?.ensure_answered_once("UDP from the LAN")?;
 
     for (tap, host) in taps.into_iter().zip(lab.hosts()) {
         let frames_seen = tap.stop()?;

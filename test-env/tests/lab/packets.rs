@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::{
-    Capture, Frame, Lab, Netns, Plan, Server, addr, ask_udp, client_v4, client_v6, fetch_tcp, frames,
-    neighbour_v4, neighbour_v6, ping_all,
+    Capture, Frame, Lab, Netns, Plan, Server, addr, client_v4, client_v6, fetch_tcp, frames, neighbour_v4,
+    neighbour_v6, ping_all, query_udp,
 };
 
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -57,22 +57,22 @@ fn fragmented_datagram_is_reassembled_on_one_host() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn packet_too_big_reaches_only_connection_owner() -> Result<()> {
-    let (lab, _servers) = with_servers(narrow(Plan::hosts(4)))?;
+    let (lab, _servers) = with_servers(with_low_mtu_link(Plan::hosts(4)))?;
     path_mtu(&lab)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn fragments_and_path_mtu_work_in_multicast_modes() -> Result<()> {
-    addr::GROUP_MODES.into_iter().try_for_each(|link| {
-        let (lab, _servers) = with_servers(narrow(Plan::hosts(4).link(link)))?;
+    addr::MULTICAST_MODES.into_iter().try_for_each(|link| {
+        let (lab, _servers) = with_servers(with_low_mtu_link(Plan::hosts(4).link(link)))?;
         path_mtu(&lab)?;
         fragments(&lab)
     })
 }
 
 /// Adds a link to the path whose MTU is too small for full-size packets and is unknown to the clients.
-fn narrow(plan: Plan) -> Plan {
+fn with_low_mtu_link(plan: Plan) -> Plan {
     Plan { narrow_mtu: Some(1300), ..plan }
 }
 
@@ -88,9 +88,9 @@ fn fragments(lab: &Lab) -> Result<()> {
     let mut served = BTreeSet::new();
     for client in client_v4(12).into_iter().chain(client_v6(12)) {
         let server = SocketAddr::new(vip_for(client), PORT);
-        let small = ask_udp(lab.clients(), client, server, 100, PATIENCE)?;
+        let small = query_udp(lab.clients(), client, server, 100, PATIENCE)?;
         for length in [1472, 1473, 5000, 20_000] {
-            let (who, seen) = ask_udp(lab.clients(), client, server, length, PATIENCE)?;
+            let (who, seen) = query_udp(lab.clients(), client, server, length, PATIENCE)?;
             assert_eq!((who.as_str(), seen), (small.0.as_str(), length), "{client} sending {length} bytes");
         }
         served.insert(small.0);
@@ -107,7 +107,7 @@ fn fragments(lab: &Lab) -> Result<()> {
 }
 
 /// Rules that run after onemac's and record, as raw bytes, the clients named in "packet too big" errors.
-const HEARD: &str = "table inet heard {
+const RECORD_TOO_BIG: &str = "table inet heard {
     set four { typeof @th,192,32; size 1024; flags dynamic; }
     set six { typeof @th,256,128; size 1024; flags dynamic; }
     chain behind {
@@ -166,7 +166,7 @@ fn path_mtu(lab: &Lab) -> Result<()> {
 
     let cards =
         lab.hosts().iter().map(|host| Capture::start(host.netns(), "eth0")).collect::<Result<Vec<_>>>()?;
-    lab.hosts().iter().try_for_each(|host| host.netns().run("nft", &[HEARD]).map(drop))?;
+    lab.hosts().iter().try_for_each(|host| host.netns().run("nft", &[RECORD_TOO_BIG]).map(drop))?;
     for (client, owner) in &clients {
         let server = SocketAddr::new(vip_for(*client), PORT);
         let who = fetch_tcp(lab.clients(), *client, server, 300_000, PATIENCE)

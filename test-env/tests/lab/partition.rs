@@ -16,7 +16,7 @@ fn prober(lab: &Lab) -> Prober {
 
 /// Waits until the given hosts together own all slices, and the remaining hosts together own `rest` slices.
 fn wait_owned(lab: &Lab, what: &str, hosts: &[usize], rest: u64) -> Result<()> {
-    let all = u64::from(lab.definition().slices);
+    let all = u64::from(lab.config().slices);
     lab.wait_until(what, PATIENCE, || {
         let (mut inside, mut outside) = (0, 0);
         for (index, host) in lab.hosts().iter().enumerate() {
@@ -40,7 +40,7 @@ fn unplugged_host_releases_slices_and_rejoins() -> Result<()> {
     lab.host(1).set_cable(true)?;
     lab.wait_settled()?;
     sleep(EVERY * 5);
-    watch.stop()?.ensure_never_twice("through the cut")?;
+    watch.stop()?.ensure_no_duplicates("through the cut")?;
     lab.wait_served("at the end", &["h1", "h2", "h3"])?;
     Ok(())
 }
@@ -49,17 +49,17 @@ fn unplugged_host_releases_slices_and_rejoins() -> Result<()> {
 #[ignore = "needs root"]
 fn minority_stops_serving_in_majority_mode() -> Result<()> {
     let mut plan = Plan::hosts(3);
-    plan.definition.more = "partition: majority\n".to_owned();
+    plan.config.more = "partition: majority\n".to_owned();
     let lab = Lab::start(&plan)?;
     let watch = prober(&lab).watch(EVERY)?;
     // The clients still reach all three.
-    lab.switch().part(&["h1"], &["h2", "h3"], "")?;
+    lab.switch().partition(&["h1"], &["h2", "h3"], "")?;
     wait_owned(&lab, "the larger side serves all", &[2, 3], 0)?;
     lab.wait_served("while parted", &["h2", "h3"])?;
-    lab.switch().join()?;
+    lab.switch().heal_partition()?;
     lab.wait_settled()?;
     sleep(EVERY * 5);
-    watch.stop()?.ensure_never_twice("through the partition")?;
+    watch.stop()?.ensure_no_duplicates("through the partition")?;
     lab.wait_served("at the end", &["h1", "h2", "h3"])?;
     Ok(())
 }
@@ -70,22 +70,22 @@ fn both_partitions_serve_their_own_clients() -> Result<()> {
     // The router and its clients are on the same side as h2 and h3. The neighbour is on h1's side.
     let lab = Lab::start(&Plan::hosts(3))?;
     let watch = prober(&lab).watch(EVERY)?;
-    lab.switch().part(&["h1", "lan"], &["h2", "h3", "router"], "")?;
-    let all = u64::from(lab.definition().slices);
+    lab.switch().partition(&["h1", "lan"], &["h2", "h3", "router"], "")?;
+    let all = u64::from(lab.config().slices);
     // Generate client traffic on h1's side too, because a host that receives nothing stops serving.
     let neighbours = onemac_test_env::neighbour_v4(20).into_iter().map(Into::into);
-    let near = Prober::at(lab.neighbour(), neighbours.collect());
+    let near = Prober::with_clients(lab.neighbour(), neighbours.collect());
     let asking = near.watch(EVERY)?;
     wait_owned(&lab, "each side owns everything", &[2, 3], all)?;
-    asking.stop()?.ensure_never_twice("on h1's side")?;
+    asking.stop()?.ensure_no_duplicates("on h1's side")?;
     for host in lab.hosts() {
         let text = host.onemac(&["status"])?.stdout;
         ensure!(text.contains("the network is partitioned"), "{} does not say so:\n{text}", host.name());
     }
     lab.wait_served("on the router's side", &["h2", "h3"])?;
-    near.udp()?.ensure_once("on h1's side")?;
+    near.udp()?.ensure_answered_once("on h1's side")?;
     let back = Instant::now();
-    lab.switch().join()?;
+    lab.switch().heal_partition()?;
     lab.wait_settled()?;
     let settled = Instant::now();
     sleep(EVERY * 5);
@@ -96,7 +96,7 @@ fn both_partitions_serve_their_own_clients() -> Result<()> {
         .clients
         .iter()
         .flat_map(|client| client.queries.iter().map(move |query| (client.client, query)))
-        .filter(|(_, query)| query.answers.len() > 1 && !(back..settled).contains(&query.sent))
+        .filter(|(_, query)| query.replies.len() > 1 && !(back..settled).contains(&query.sent))
         .collect();
     ensure!(elsewhen.is_empty(), "answered twice: {elsewhen:?}");
     lab.wait_served("at the end", &["h1", "h2", "h3"])?;
@@ -110,12 +110,12 @@ fn gossip_failure_does_not_split_cluster() -> Result<()> {
     let before = lab.wait_served("before", &["h1", "h2", "h3"])?;
     let watch = prober(&lab).watch(EVERY)?;
     // Drop h1's gossip in both directions and pass all other frames, as if a separate gossip network had failed.
-    lab.switch().part(&["h1"], &["h2", "h3"], "ip daddr != 192.0.2.53 udp dport 7946")?;
+    lab.switch().partition(&["h1"], &["h2", "h3"], "ip daddr != 192.0.2.53 udp dport 7946")?;
     // Wait several times the expiry, which is long enough for a split brain to show.
     sleep(Duration::from_secs(12));
     lab.wait_settled()?;
     let log = watch.stop()?;
-    log.ensure_never_twice("without gossip")?;
+    log.ensure_no_duplicates("without gossip")?;
     // If slices had moved even once, each affected client would have lost several queries.
     ensure!(log.lost() * 100 <= log.queries(), "{} of {} queries were lost", log.lost(), log.queries());
     let after = lab.wait_served("without gossip", &["h1", "h2", "h3"])?;
@@ -129,7 +129,7 @@ fn gossip_failure_does_not_split_cluster() -> Result<()> {
 #[ignore = "needs root"]
 fn warns_before_leave_that_loses_quorum() -> Result<()> {
     let mut plan = Plan::hosts(2);
-    plan.definition.more = "partition: majority\n".to_owned();
+    plan.config.more = "partition: majority\n".to_owned();
     let lab = Lab::start(&plan)?;
     let (first, second) = (lab.host(1), lab.host(2));
     let says = "stopping h1 would cause an outage";
@@ -154,11 +154,11 @@ fn warns_before_leave_that_loses_quorum() -> Result<()> {
 #[ignore = "needs root"]
 fn unconfigured_host_is_ignored() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
-    let mut without = lab.definition().clone();
+    let mut without = lab.config().clone();
     without.hosts.pop();
     let ours = [lab.host(1), lab.host(2)];
     for host in ours {
-        host.write_definition(&without)?;
+        host.write_config(&without)?;
         host.start_agent()?;
     }
     let serve = || -> Result<bool> {

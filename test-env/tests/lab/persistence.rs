@@ -11,7 +11,7 @@ use serde_json::Value;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Sends a request from each client in a single batch, and returns the server that handled each one.
-fn answered(lab: &Lab, clients: &[IpAddr], port: u16) -> Result<Vec<String>> {
+fn servers_for_clients(lab: &Lab, clients: &[IpAddr], port: u16) -> Result<Vec<String>> {
     let ask = |client: &IpAddr| {
         let vip = if client.is_ipv4() { addr::VIP4.to_string() } else { format!("[{}]", addr::VIP6) };
         format!("curl -sS --max-time 20 --interface {client} http://{vip}:{port}/ && echo\n")
@@ -43,7 +43,7 @@ fn wait_servers(lab: &Lab, healthy: usize, weighted: usize) -> Result<()> {
 
 fn clients_stay(method: &str) -> Result<()> {
     let mut plan = Plan::hosts(2).lease("2s");
-    plan.definition.more = format!(
+    plan.config.more = format!(
         "services:\n  - name: web\n    ports: [80, 8080]\n    backends:\n      engine: nft\n      method: {method}\n      scheduler: rr\n\
          \x20     persistence: 300s\n      check: {{ type: http, interval: 500ms, timeout: 500ms }}\n      servers:\n{}",
         (1..=3)
@@ -55,14 +55,14 @@ fn clients_stay(method: &str) -> Result<()> {
     let lab = Lab::build(&plan)?;
     let mut servers = (1..=4).map(|n| RealServer::start(&lab, n)).collect::<Result<Vec<_>>>()?;
     if method == "direct" {
-        servers.iter().try_for_each(RealServer::hold_vips)?;
+        servers.iter().try_for_each(RealServer::assign_vips)?;
     }
     servers[1].stop_web()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     wait_servers(&lab, 4, 6)?;
     let clients: Vec<IpAddr> = client_v4(30).into_iter().chain(client_v6(30)).collect();
-    let before = answered(&lab, &clients, 80)?;
+    let before = servers_for_clients(&lab, &clients, 80)?;
     ensure!(before.len() == clients.len() && !before.contains(&"s2".into()), "{before:?}");
 
     servers[1].start_web()?;
@@ -83,11 +83,11 @@ fn clients_stay(method: &str) -> Result<()> {
     // Wait until the kernel rules reflect the directors' decisions.
     lab.wait_until("new clients to leave the drained server alone", PATIENCE, || {
         let new: Vec<IpAddr> = client_v4(60).split_off(30);
-        Ok(!answered(&lab, &new, 80)?.contains(&"s3".into()))
+        Ok(!servers_for_clients(&lab, &new, 80)?.contains(&"s3".into()))
     })?;
-    let after = answered(&lab, &clients, 80)?;
+    let after = servers_for_clients(&lab, &clients, 80)?;
     ensure!(after == before, "clients have other servers:\n{before:?}\n{after:?}");
-    let at_other_port = answered(&lab, &clients, 8080)?;
+    let at_other_port = servers_for_clients(&lab, &clients, 8080)?;
     ensure!(
         at_other_port == before,
         "clients have other servers at another port:\n{before:?}\n{at_other_port:?}"
@@ -96,7 +96,9 @@ fn clients_stay(method: &str) -> Result<()> {
     // Clients of a failed server move to other servers.
     servers[2].stop_web()?;
     wait_servers(&lab, 6, 6)?;
-    lab.wait_until("other servers", PATIENCE, || Ok(!answered(&lab, &clients, 80)?.contains(&"s3".into())))?;
+    lab.wait_until("other servers", PATIENCE, || {
+        Ok(!servers_for_clients(&lab, &clients, 80)?.contains(&"s3".into()))
+    })?;
     Ok(())
 }
 

@@ -14,7 +14,7 @@ const SECOND: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 54);
 #[ignore = "needs root"]
 fn crossed_vips_fail_over_and_back() -> Result<()> {
     let mut plan = Plan::hosts(2).lease("3s");
-    plan.definition.vips = vec![addr::VIP4.into(), SECOND.into(), addr::VIP6.into()];
+    plan.config.vips = vec![addr::VIP4.into(), SECOND.into(), addr::VIP6.into()];
     let service = |name: &str, vips: &str, hosts: &str| {
         format!(
             "  - {{ name: {name}, ports: [1-65535], protocols: [tcp, udp], vips: [{vips}], mode: single, hosts: [{hosts}], \
@@ -22,10 +22,10 @@ fn crossed_vips_fail_over_and_back() -> Result<()> {
         )
     };
     let first = service("one", &format!("{}, \"{}\"", addr::VIP4, addr::VIP6), "h1, h2");
-    plan.definition.more = format!("services:\n{first}{}", service("two", &SECOND.to_string(), "h2, h1"));
+    plan.config.more = format!("services:\n{first}{}", service("two", &SECOND.to_string(), "h2, h1"));
     let lab = Lab::build(&plan)?;
-    let definition = lab.host(1).definition_path().display().to_string();
-    let rules = lab.host(1).onemac(&["plan", &definition, "--host", "h1"])?;
+    let config = lab.host(1).config_path().display().to_string();
+    let rules = lab.host(1).onemac(&["plan", &config, "--host", "h1"])?;
     ensure!(rules.stdout.lines().count() < 4_000, "the plan has {} lines", rules.stdout.lines().count());
 
     let _servers = [lab.host(1).start_server(PORT)?, lab.host(2).start_server(PORT)?];
@@ -47,10 +47,10 @@ fn crossed_vips_fail_over_and_back() -> Result<()> {
     };
     all_get(["h1", "h2"])?;
     // Traffic without a port, such as ping, is also handled by exactly one host.
-    for vip in plan.definition.vips {
+    for vip in plan.config.vips {
         let pings = Pinger::start(lab.clients(), vip, lab.dir())?;
         std::thread::sleep(Duration::from_secs(1));
-        pings.ensure_undisturbed()?;
+        pings.ensure_answered_once()?;
     }
 
     lab.host(1).power_off()?;

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::frames::{self, Injector, mac};
-use onemac_test_env::{Capture, Ended, Host, Lab, Plan, addr, ask_udp, client_v4, client_v6, fetch_tcp};
+use onemac_test_env::{
+    Capture, CommandOutput, Host, Lab, Plan, addr, client_v4, client_v6, fetch_tcp, query_udp,
+};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 const SHORT: Duration = Duration::from_millis(500);
@@ -15,7 +17,7 @@ const PORT: u16 = 8053;
 /// Builds a lab whose first host is a real server of the service `web`.
 fn lab(backends: &str) -> Result<Lab> {
     let mut plan = Plan::hosts(1);
-    plan.definition.more = format!(
+    plan.config.more = format!(
         "services:\n  - name: web\n    ports: [{PORT}]\n    protocols: [tcp, udp]\n    backends: {{ {backends} }}\n"
     );
     build(&plan)
@@ -24,20 +26,20 @@ fn lab(backends: &str) -> Result<Lab> {
 /// Builds a lab whose configuration lists other machines as the directors.
 fn build(plan: &Plan) -> Result<Lab> {
     let lab = Lab::build(plan)?;
-    let mut definition = lab.definition().clone();
-    for (number, director) in (201..).zip(&mut definition.hosts) {
+    let mut config = lab.config().clone();
+    for (number, director) in (201..).zip(&mut config.hosts) {
         (director.address, director.interface) = ([192, 0, 2, number].into(), "clients0".into());
     }
-    lab.hosts().iter().try_for_each(|host| host.write_definition(&definition))?;
+    lab.hosts().iter().try_for_each(|host| host.write_config(&config))?;
     Ok(lab)
 }
 
-fn realserver(host: &Host, action: &str) -> Result<Ended> {
-    let file = host.definition_path().display().to_string();
+fn realserver(host: &Host, action: &str) -> Result<CommandOutput> {
+    let file = host.config_path().display().to_string();
     host.onemac(&["realserver", action, &file, "--service", "web"])
 }
 
-fn done(host: &Host, action: &str) -> Result<String> {
+fn run_action(host: &Host, action: &str) -> Result<String> {
     let ended = realserver(host, action)?;
     ensure!(ended.code == 0, "{action}: {}", ended.stderr);
     Ok(ended.stdout)
@@ -68,18 +70,18 @@ fn direct_serves_clients_without_advertising_vip() -> Result<()> {
     ))?;
     let ask = |client: IpAddr, patience| {
         let vip: IpAddr = if client.is_ipv4() { vip4.into() } else { vip6.into() };
-        ask_udp(lab.clients(), client, (vip, PORT).into(), 100, patience)
+        query_udp(lab.clients(), client, (vip, PORT).into(), 100, patience)
     };
     let clients = [client_v4(1)[0], client_v6(1)[0]];
     ensure!(clients.iter().all(|client| ask(*client, SHORT).is_err()), "answered before anything was done");
 
-    let plan = done(host, "plan")?;
+    let plan = run_action(host, "plan")?;
     ensure!(state(host)? == before, "plan changed something");
-    let applied = done(host, "apply")?;
+    let applied = run_action(host, "apply")?;
     for command in plan.lines().filter(|line| line.starts_with("ip ")) {
         ensure!(applied.lines().any(|line| line == command), "{command} is planned and not done:\n{applied}");
     }
-    ensure!(done(host, "apply")?.contains("already configured"));
+    ensure!(run_action(host, "apply")?.contains("already configured"));
     for client in clients {
         let (who, _) = ask(client, PATIENCE)?;
         ensure!(who == "h1");
@@ -103,9 +105,9 @@ fn direct_serves_clients_without_advertising_vip() -> Result<()> {
     let advertised = heard.iter().filter(|f| !f.outgoing).filter_map(|f| frames::neighbour_advert(&f.data));
     ensure!(advertised.into_iter().all(|told| told.1 != vip6), "it advertised the shared address");
 
-    let cleaned = done(host, "clean")?;
+    let cleaned = run_action(host, "clean")?;
     ensure!(cleaned.contains(&vip4.to_string()) && state(host)? == before, "{cleaned}");
-    ensure!(done(host, "clean")?.contains("nothing to clean up"));
+    ensure!(run_action(host, "clean")?.contains("nothing to clean up"));
     Ok(())
 }
 
@@ -134,8 +136,8 @@ fn nat_routes_only_replies_through_gateway() -> Result<()> {
     // Use TCP, because an unconnected UDP client accepts a reply from any address.
     ensure!(fetch_tcp(lab.clients(), client, vip, 100, SHORT).is_err(), "answered past the director");
 
-    done(host, "apply")?;
-    ensure!(ask_udp(lab.clients(), client, vip, 100, PATIENCE)?.0 == "h1");
+    run_action(host, "apply")?;
+    ensure!(query_udp(lab.clients(), client, vip, 100, PATIENCE)?.0 == "h1");
     ensure!(fetch_tcp(lab.clients(), client, vip, 100_000, PATIENCE)? == "h1");
     // Packets other than the service's replies are routed as before.
     let by = |port: &str| -> Result<String> {
@@ -148,8 +150,8 @@ fn nat_routes_only_replies_through_gateway() -> Result<()> {
     let (to, from, port) = (addr::NEIGHBOUR4.to_string(), host.v4().to_string(), PORT.to_string());
     let direct = ["route", "get", &to, "from", &from, "ipproto", "tcp", "sport", &port];
     ensure!(!host.netns().run("ip", &direct)?.contains("via"));
-    ensure!(done(host, "apply")?.contains("already configured"));
-    done(host, "clean")?;
+    ensure!(run_action(host, "apply")?.contains("already configured"));
+    run_action(host, "clean")?;
     ensure!(state(host)? == before);
     Ok(())
 }
@@ -162,12 +164,12 @@ fn existing_settings_are_preserved() -> Result<()> {
     host.netns().ip(&format!("addr add {}/32 dev lo", addr::VIP4))?;
     host.netns().sysctl(&[("net.ipv4.conf.all.arp_ignore", "2")])?;
     let before = state(host)?;
-    let applied = done(host, "apply")?;
+    let applied = run_action(host, "apply")?;
     ensure!(
         !applied.contains(&format!("ip address add {}", addr::VIP4)) && !applied.contains("arp_ignore"),
         "{applied}"
     );
-    done(host, "clean")?;
+    run_action(host, "clean")?;
     ensure!(state(host)? == before);
     // If the VIP is on any interface other than loopback, the kernel would reply to ARP requests for it.
     host.netns().ip(&format!("addr del {0}/32 dev lo\naddr add {0}/32 dev eth0", addr::VIP4))?;
@@ -176,7 +178,7 @@ fn existing_settings_are_preserved() -> Result<()> {
     let other = host.onemac(&[
         "realserver",
         "apply",
-        &host.definition_path().display().to_string(),
+        &host.config_path().display().to_string(),
         "--service",
         "mail",
     ])?;
@@ -190,7 +192,7 @@ fn existing_settings_are_preserved() -> Result<()> {
 fn real_servers_sharing_a_run_dir_are_independent() -> Result<()> {
     let mut plan = Plan::hosts(2);
     let servers = "[{ address: 192.0.2.11 }, { address: 192.0.2.12 }]";
-    plan.definition.more = format!(
+    plan.config.more = format!(
         "services:\n  - name: web\n    ports: [{PORT}]\n    backends: {{ method: direct, servers: {servers} }}\n"
     );
     let lab = build(&plan)?;
@@ -199,7 +201,7 @@ fn real_servers_sharing_a_run_dir_are_independent() -> Result<()> {
     let before = [state(both[0])?, state(both[1])?];
     let each = |action: &str| -> Result<()> {
         for host in both {
-            let (program, file) = (host.program()?, host.definition_path().display().to_string());
+            let (program, file) = (host.binary_path()?, host.config_path().display().to_string());
             let arguments = ["realserver", action, &file, "--service", "web", "--run-dir", &shared];
             host.netns().run(&program.display().to_string(), &arguments)?;
         }
@@ -220,7 +222,7 @@ fn failed_reapply_keeps_settings() -> Result<()> {
     // The operator has already added the addresses, so only the sysctls need to be set.
     netns.ip(&format!("addr add {}/32 dev lo\naddr add {}/128 dev lo nodad", addr::VIP4, addr::VIP6))?;
     netns.sysctl(&[("net.ipv4.conf.all.arp_ignore", "0")])?;
-    done(lab.host(1), "apply")?;
+    run_action(lab.host(1), "apply")?;
     netns.ip(&format!("addr add {}/32 dev eth0", addr::VIP4))?;
     ensure!(realserver(lab.host(1), "apply")?.code == 1, "applied beside a foreign address");
     let ignores = netns.run("sysctl", &["-n", "net.ipv4.conf.all.arp_ignore"])?;
@@ -234,18 +236,18 @@ fn two_clusters_can_share_a_service_name() -> Result<()> {
     let lab = lab("method: direct, servers: [{ address: 192.0.2.11 }]")?;
     let host = lab.host(1);
     let before = state(host)?;
-    done(host, "apply")?;
+    run_action(host, "apply")?;
     let first = state(host)?;
-    let own = std::fs::read_to_string(host.definition_path())?;
+    let own = std::fs::read_to_string(host.config_path())?;
     let other = own.replace("cluster: lab", "cluster: other").replace(&addr::VIP4.to_string(), "192.0.2.99");
-    std::fs::write(host.definition_path(), other)?;
-    done(host, "apply")?;
+    std::fs::write(host.config_path(), other)?;
+    run_action(host, "apply")?;
     let both = state(host)?;
     ensure!(both.contains("192.0.2.99/32") && both.contains(&format!("{}/32", addr::VIP4)), "{both}");
-    done(host, "clean")?;
+    run_action(host, "clean")?;
     ensure!(state(host)? == first, "the first cluster's part has changed");
-    std::fs::write(host.definition_path(), own)?;
-    done(host, "clean")?;
+    std::fs::write(host.config_path(), own)?;
+    run_action(host, "clean")?;
     ensure!(state(host)? == before);
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::dns::Prober;
-use onemac_test_env::inventory::without_passing_chains;
+use onemac_test_env::inventory::without_transient_chains;
 use onemac_test_env::{Host, Lab, Plan, Snapshot, addr, binary, owned_slices};
 use serde_json::Value;
 
@@ -41,7 +41,7 @@ fn ensure_refuses(host: &Host, code: i32, words: &[&str]) -> Result<()> {
 #[ignore = "needs root"]
 fn rejects_missing_interface() -> Result<()> {
     let mut plan = Plan::hosts(1);
-    plan.definition.hosts[0].interface = "eth7".to_owned();
+    plan.config.hosts[0].interface = "eth7".to_owned();
     let lab = Lab::build(&plan)?;
     ensure_refuses(lab.host(1), 1, &["eth7"])
 }
@@ -98,8 +98,7 @@ fn refuses_to_run_without_root() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
     // All files belong to `nobody`, so that only the network privileges are missing.
-    for path in [host.dir().to_owned(), host.run_dir(), host.definition_path(), host.dir().join("secret.key")]
-    {
+    for path in [host.dir().to_owned(), host.run_dir(), host.config_path(), host.dir().join("secret.key")] {
         chown(&path, Some(NOBODY), Some(NOBODY))?;
     }
     let program = lab.dir().join("onemac");
@@ -114,7 +113,7 @@ fn refuses_to_run_without_root() -> Result<()> {
         process.args(["-k", "1", "20", "setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]);
         process.arg(&program).arg(command);
         if command == "run" {
-            process.args(["--host", "h1", "--config"]).arg(host.definition_path());
+            process.args(["--host", "h1", "--config"]).arg(host.config_path());
         }
         let output = process.arg("--run-dir").arg(host.run_dir()).output()?;
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -150,12 +149,12 @@ fn rejects_vip_in_use_on_segment() -> Result<()> {
 fn rejects_second_agent_on_same_host() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     let host = lab.host(1);
-    let chains = || host.netns().run("nft", &["list", "chains"]).map(|all| without_passing_chains(&all));
+    let chains = || host.netns().run("nft", &["list", "chains"]).map(|all| without_transient_chains(&all));
     let rules = chains()?;
     for run_dir in [host.run_dir(), host.dir().join("run2")] {
         let mut second = host.netns().command("timeout");
         second.args(["-k", "1", "20"]).arg(binary()?);
-        second.args(["run", "--host", "h1", "--config"]).arg(host.definition_path());
+        second.args(["run", "--host", "h1", "--config"]).arg(host.config_path());
         let output = second.arg("--run-dir").arg(&run_dir).output()?;
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         ensure!(output.status.code() == Some(1), "ended with {} and said:\n{said}", output.status);
@@ -167,7 +166,7 @@ fn rejects_second_agent_on_same_host() -> Result<()> {
     let clean = host.onemac(&["clean"])?;
     ensure!(clean.code == 1, "clean under a running agent: {clean:?}");
     lab.wait_settled()?;
-    Prober::new(lab.clients(), 50, 50).udp()?.ensure_once("UDP")
+    Prober::new(lab.clients(), 50, 50).udp()?.ensure_answered_once("UDP")
 }
 
 /// The host itself and its containers may share `/run`.
@@ -182,7 +181,7 @@ fn rejects_run_dir_of_agent_in_another_namespace() -> Result<()> {
         let mut second = other.netns().command("timeout");
         second.args(["-k", "1", "20"]).arg(binary()?).args(command);
         if command.len() > 1 {
-            second.arg(other.definition_path());
+            second.arg(other.config_path());
         }
         let output = second.arg("--run-dir").arg(first.run_dir()).output()?;
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -218,18 +217,18 @@ fn rejects_insecure_invalid_or_missing_secret() -> Result<()> {
 fn rejects_invalid_config_or_host_name() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
     let host = lab.host(1);
-    let mut definition = lab.definition().clone();
-    definition.more = "slizes: 3\n".to_owned();
-    host.write_definition(&definition)?;
+    let mut config = lab.config().clone();
+    config.more = "slizes: 3\n".to_owned();
+    host.write_config(&config)?;
     ensure_refuses(host, 2, &["slizes", "slices"])?;
-    definition.more.clear();
-    definition.hosts[0].name = "other".to_owned();
-    host.write_definition(&definition)?;
+    config.more.clear();
+    config.hosts[0].name = "other".to_owned();
+    host.write_config(&config)?;
     ensure_refuses(host, 2, &["h1", "other"])?;
     // Give this host another host's name, whose gossip address it does not have.
-    definition.hosts[0].name = "h2".to_owned();
-    definition.hosts[1].name = "h1".to_owned();
-    host.write_definition(&definition)?;
+    config.hosts[0].name = "h2".to_owned();
+    config.hosts[1].name = "h1".to_owned();
+    host.write_config(&config)?;
     ensure_refuses(host, 1, &["192.0.2.12"])
 }
 
@@ -240,7 +239,7 @@ fn problems(status: &Value) -> String {
 
 /// Checks that one of three hosts stays out of the cluster, that all hosts report the reason, and that the other two
 /// serve all slices.
-fn ensure_apart(lab: &Lab, apart: usize, reason: &str) -> Result<()> {
+fn ensure_excluded(lab: &Lab, apart: usize, reason: &str) -> Result<()> {
     let outsider = lab.host(apart);
     let name = outsider.name();
     lab.wait_until("the host that is apart says why and holds nothing", PATIENCE, || {
@@ -262,10 +261,10 @@ fn ensure_apart(lab: &Lab, apart: usize, reason: &str) -> Result<()> {
                 host.name()
             );
         }
-        Ok(owned == u64::from(lab.definition().slices))
+        Ok(owned == u64::from(lab.config().slices))
     })?;
     let log = Prober::new(lab.clients(), 60, 60).udp()?;
-    log.ensure_once("UDP")?;
+    log.ensure_answered_once("UDP")?;
     ensure!(!log.shares().contains_key(&name), "{name} serves: {:?}", log.shares());
     Ok(())
 }
@@ -278,7 +277,7 @@ fn host_with_wrong_secret_is_excluded() -> Result<()> {
     lab.host(2).write_secret(&"ab".repeat(32), 0o600)?;
     lab.start_nameservers()?;
     lab.start_agents()?;
-    ensure_apart(&lab, 2, "secret-mismatch")?;
+    ensure_excluded(&lab, 2, "secret-mismatch")?;
     lab.host(2).write_secret(good.trim(), 0o600)?;
     ensure!(lab.host(2).stop_agent()?.success(), "{}", lab.host(2).agent_log(20));
     lab.host(2).start_agent()?;
@@ -290,13 +289,13 @@ fn host_with_wrong_secret_is_excluded() -> Result<()> {
 #[ignore = "needs root"]
 fn host_with_different_config_is_excluded() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3))?;
-    let mut other = lab.definition().clone();
+    let mut other = lab.config().clone();
     other.hosts[0].weight = 7;
-    lab.host(3).write_definition(&other)?;
+    lab.host(3).write_config(&other)?;
     lab.start_nameservers()?;
     lab.start_agents()?;
-    ensure_apart(&lab, 3, "config-mismatch")?;
-    lab.host(3).write_definition(lab.definition())?;
+    ensure_excluded(&lab, 3, "config-mismatch")?;
+    lab.host(3).write_config(lab.config())?;
     ensure!(lab.host(3).stop_agent()?.success(), "{}", lab.host(3).agent_log(20));
     lab.host(3).start_agent()?;
     lab.wait_settled()?;

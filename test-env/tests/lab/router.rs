@@ -36,7 +36,7 @@ struct Downloads {
 
 /// Waits until the server receives the client's data, or the client learns that its connection is broken. Returns
 /// whether the data arrived.
-fn is_heard(near: &TcpStream, far: &mut TcpStream) -> Result<bool> {
+fn data_arrives(near: &TcpStream, far: &mut TcpStream) -> Result<bool> {
     let until = Instant::now() + PATIENCE;
     far.set_read_timeout(Some(Duration::from_millis(50)))?;
     while Instant::now() < until {
@@ -51,16 +51,16 @@ fn is_heard(near: &TcpStream, far: &mut TcpStream) -> Result<bool> {
 }
 
 impl Downloads {
-    fn begin(lab: &Lab, outside: &RealServer, port: u16) -> Result<Self> {
+    fn start(lab: &Lab, outside: &RealServer, port: u16) -> Result<Self> {
         let server = SocketAddr::new(outside.v4(), port);
         let listener = outside.netns().within(|| Ok(TcpListener::bind(server)?))?;
         let mut new = Self { listener, server, pairs: Vec::new() };
-        new.come(lab)?;
+        new.add_connections(lab)?;
         Ok(new)
     }
 
     /// Opens one more download from every client.
-    fn come(&mut self, lab: &Lab) -> Result<()> {
+    fn add_connections(&mut self, lab: &Lab) -> Result<()> {
         for client in (1..=CLIENTS).map(|n| IpAddr::from([198, 19, 0, n])) {
             let near = lab.neighbour().within(|| connect_from(client, self.server, PATIENCE))?;
             near.set_read_timeout(Some(PATIENCE))?;
@@ -71,12 +71,12 @@ impl Downloads {
     }
 
     /// Sends the next chunk to every client. Returns the number of broken connections per forwarding host.
-    fn go_on(&mut self) -> Result<BTreeMap<IpAddr, usize>> {
+    fn exchange(&mut self) -> Result<BTreeMap<IpAddr, usize>> {
         let mut broken = BTreeMap::new();
         let part = vec![7; PART];
         self.pairs.iter_mut().try_for_each(|(near, ..)| near.write_all(b"more"))?;
         for (near, far, by) in &mut self.pairs {
-            if !is_heard(near, far)? {
+            if !data_arrives(near, far)? {
                 *broken.entry(*by).or_default() += 1;
                 continue;
             }
@@ -97,7 +97,7 @@ impl Downloads {
 struct Sessions(UdpSocket, Vec<(UdpSocket, SocketAddr)>);
 
 impl Sessions {
-    fn begin(lab: &Lab, outside: &RealServer) -> Result<Self> {
+    fn start(lab: &Lab, outside: &RealServer) -> Result<Self> {
         let server = SocketAddr::new(outside.v4(), PORT);
         let far = outside.netns().within(|| Ok(UdpSocket::bind(server)?))?;
         far.set_read_timeout(Some(PATIENCE))?;
@@ -116,7 +116,7 @@ impl Sessions {
     }
 
     /// Checks that every session still leaves through the same address and port.
-    fn go_on(&self) -> Result<()> {
+    fn exchange(&self) -> Result<()> {
         let Self(far, clients) = self;
         for (near, known) in clients {
             near.send(b"more")?;
@@ -133,9 +133,9 @@ impl Sessions {
 #[ignore = "needs root"]
 fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
     let mut plan = Plan { gossip_network: true, ..Plan::hosts(2).lease("2s") };
-    plan.definition.more = "router: true\nservices: [{ name: default, track: sessions }]\n".into();
+    plan.config.more = "router: true\nservices: [{ name: default, track: sessions }]\n".into();
     let lab = Lab::build(&plan)?;
-    let outside = RealServer::start_behind(&lab, 1)?;
+    let outside = RealServer::start_behind_directors(&lab, 1)?;
     let clients = (1..=CLIENTS).map(|n| format!("addr add 198.19.0.{n}/24 dev eth0\n"));
     lab.neighbour().ip(&clients.collect::<String>())?;
     lab.neighbour().ip(&format!(
@@ -145,37 +145,37 @@ fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
     ))?;
 
     // IP forwarding is still disabled on the hosts.
-    let doctor = lab.host(1).onemac(&["doctor", &lab.host(1).definition_path().display().to_string()])?;
+    let doctor = lab.host(1).onemac(&["doctor", &lab.host(1).config_path().display().to_string()])?;
     ensure!(doctor.code == 1 && doctor.stdout.contains("IP forwarding is disabled"), "{doctor:?}");
     (1..=2).try_for_each(|number| make_router(&lab, number))?;
     lab.start_agents()?;
     lab.wait_settled()?;
 
-    let mut downloads = Downloads::begin(&lab, &outside, PORT)?;
+    let mut downloads = Downloads::start(&lab, &outside, PORT)?;
     let by_host = downloads.by_host();
     ensure!(by_host.len() == 2 && by_host.values().all(|count| *count > 60), "{by_host:?}");
     let pinged = lab.neighbour().run("ping", &["-c", "2", "-W", "5", &outside.v6().to_string()])?;
     ensure!(pinged.contains(" 2 received") && !pinged.contains("DUP"), "{pinged}");
 
-    let sessions = Sessions::begin(&lab, &outside)?;
+    let sessions = Sessions::start(&lab, &outside)?;
 
     // After a planned move, existing connections stay on their host and new ones go to the other.
     let drained = lab.host(1).onemac(&["drain"])?;
     ensure!(drained.code == 0, "{drained:?}");
     lab.wait_settled()?;
-    let broken = downloads.go_on()?;
+    let broken = downloads.exchange()?;
     ensure!(broken.is_empty(), "broken by a drain: {broken:?}");
-    sessions.go_on().context("after a drain")?;
+    sessions.exchange().context("after a drain")?;
     let (first, second) = (IpAddr::from([10, 77, 0, 11]), IpAddr::from([10, 77, 0, 12]));
     let before = downloads.by_host();
-    downloads.come(&lab)?;
+    downloads.add_connections(&lab)?;
     ensure!(downloads.by_host()[&first] == before[&first], "a drained host has got new connections");
     lab.host(1).onemac(&["resume"])?;
     lab.wait_settled()?;
-    let broken = downloads.go_on()?;
+    let broken = downloads.exchange()?;
     ensure!(broken.is_empty(), "broken by a return: {broken:?}");
 
-    sessions.go_on().context("after a return")?;
+    sessions.exchange().context("after a return")?;
 
     // A host that stops forwarding hands its clients over to the other host.
     let owned = |host| lab.host(host).status().and_then(|status| owned_slices(&status));
@@ -186,14 +186,14 @@ fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
     lab.wait_settled()?;
 
     // A power failure breaks only the connections through that host. Its clients continue through the other host.
-    let mut downloads = Downloads::begin(&lab, &outside, PORT + 1)?;
+    let mut downloads = Downloads::start(&lab, &outside, PORT + 1)?;
     let by_host = downloads.by_host();
     lab.host(2).power_off()?;
     // Connect immediately. These clients have to wait until the other host has taken over.
     let began = Instant::now();
-    downloads.come(&lab)?;
+    downloads.add_connections(&lab)?;
     eprintln!("200 connections, one after the other from the power cut on, took {:?}", began.elapsed());
-    let broken = downloads.go_on()?;
+    let broken = downloads.exchange()?;
     ensure!(broken == BTreeMap::from([(second, by_host[&second])]), "{broken:?} of {by_host:?}");
     Ok(())
 }

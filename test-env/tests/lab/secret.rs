@@ -9,17 +9,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::numbered::{self, Clients};
-use onemac_test_env::tcp::{Crowd, Load};
-use onemac_test_env::{Ended, Host, Lab, Plan, owned_slices, run};
+use onemac_test_env::tcp::{ConnectionPool, Load};
+use onemac_test_env::{CommandOutput, Host, Lab, Plan, owned_slices, run};
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
-const CALM: Duration = Duration::from_millis(500);
+const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// Client load in which each client sends twenty numbered requests per second.
-const NUMBERS: numbered::Load = numbered::Load { v4: 50, v6: 50, every: Duration::from_millis(50) };
+const CLIENT_LOAD: numbered::Load = numbered::Load { v4: 50, v6: 50, interval: Duration::from_millis(50) };
 
 /// Returns a plan with a lease long enough to survive a stall of a second or two.
-fn patient(hosts: u8) -> Plan {
+fn plan_with_long_lease(hosts: u8) -> Plan {
     Plan::hosts(hosts).lease("3s")
 }
 
@@ -30,7 +30,7 @@ fn secret_of(host: &Host) -> Result<String> {
 /// Runs `onemac keygen` with the given option on a host's secret file, as an operator would.
 fn keygen(host: &Host, option: &str) -> Result<String> {
     let file = host.dir().join("secret.key").display().to_string();
-    run(&host.program()?.display().to_string(), &["keygen", option, &file])
+    run(&host.binary_path()?.display().to_string(), &["keygen", option, &file])
 }
 
 /// Copies the secret of one host to another.
@@ -38,7 +38,7 @@ fn copy(from: &Host, to: &Host) -> Result<()> {
     to.write_secret(secret_of(from)?.trim_end(), 0o600)
 }
 
-fn reload(host: &Host) -> Result<Ended> {
+fn reload(host: &Host) -> Result<CommandOutput> {
     let ended = host.onemac(&["reload"])?;
     ensure!(ended.code == 0, "reload on {}: {}{}", host.name(), ended.stdout, ended.stderr);
     Ok(ended)
@@ -111,7 +111,7 @@ fn slices(lab: &Lab, host: &Host) -> Result<Vec<(Value, Value)>> {
 #[test]
 #[ignore = "needs root"]
 fn hosts_with_different_secrets_never_serve_together() -> Result<()> {
-    let lab = Lab::build(&patient(3))?;
+    let lab = Lab::build(&plan_with_long_lease(3))?;
     lab.start_agents()?;
     lab.wait_settled()?;
     let start_anew = |host: &Host| {
@@ -134,19 +134,20 @@ fn hosts_with_different_secrets_never_serve_together() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn rotation_does_not_affect_clients() -> Result<()> {
-    let lab = Lab::build(&patient(4))?;
+    let lab = Lab::build(&plan_with_long_lease(4))?;
     lab.start_responders()?;
-    lab.start_echoes()?;
+    lab.start_echo_servers()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     // Warm up first, because the first packets are lost while the machines resolve each other's addresses.
     let started = Instant::now();
-    let first = Clients::start(lab.clients(), NUMBERS)?;
+    let first = Clients::start(lab.clients(), CLIENT_LOAD)?;
     lab.wait_until("every client is served", PATIENCE, || Ok(first.all_answered_since(started)))?;
     first.stop()?;
-    let crowd = Crowd::open_with(lab.clients(), Load { addresses: 50, ..Load::of(100) })?;
-    let clients = Clients::start(lab.clients(), NUMBERS)?;
-    sleep(CALM);
+    let crowd =
+        ConnectionPool::open_with(lab.clients(), Load { addresses: 50, ..Load::with_connections(100) })?;
+    let clients = Clients::start(lab.clients(), CLIENT_LOAD)?;
+    sleep(SETTLE_TIME);
 
     let before = owners(&lab)?;
     let places = slices(&lab, lab.host(1))?;
@@ -173,7 +174,7 @@ fn rotation_does_not_affect_clients() -> Result<()> {
             wait_warned(&lab, [lab.host(1)], &[&format!("{} has not been loaded on {missing}", both[0])])?;
             wait_warned(&lab, [lab.host(4)], &["copy the secret file from h1"])?;
         }
-        sleep(CALM);
+        sleep(SETTLE_TIME);
     }
     let new = &both[0];
     wait_warned(&lab, lab.hosts(), &[&format!("all running hosts use {new}"), "keygen --drop"])?;
@@ -187,7 +188,7 @@ fn rotation_does_not_affect_clients() -> Result<()> {
             copy(lab.host(3), lab.host(number))?;
         }
         reload(lab.host(number))?;
-        sleep(CALM);
+        sleep(SETTLE_TIME);
     }
     wait_done(&lab, lab.hosts())?;
     for host in lab.hosts() {
@@ -200,7 +201,7 @@ fn rotation_does_not_affect_clients() -> Result<()> {
     let report = crowd.close()?;
     ensure!(report.lost() == 0 && report.alive == 0 && report.sent == report.answered, "{report}");
     let results = clients.stop()?;
-    results.ensure_never_twice("a change of the secret")?;
+    results.ensure_no_duplicates("a change of the secret")?;
     // Tolerate one lost request in ten thousand. A loss was seen once in about twenty runs, while another lab was
     // running, and its cause is unknown.
     ensure!(
@@ -289,7 +290,7 @@ fn rejects_secret_change_that_would_isolate_host() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn host_that_missed_rotation_is_excluded_until_updated() -> Result<()> {
-    let lab = Lab::build(&patient(4))?;
+    let lab = Lab::build(&plan_with_long_lease(4))?;
     lab.start_agents()?;
     lab.wait_settled()?;
     let (late, old) = (lab.host(4), secret_of(lab.host(4))?);

@@ -10,13 +10,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::{
-    Host, Lab, Netns, Plan, Process, Server, Snapshot, addr, ask_udp, client_v4, client_v6, connect_from,
-    fetch_tcp,
+    Host, Lab, Netns, Plan, Process, Server, Snapshot, addr, client_v4, client_v6, connect_from, fetch_tcp,
+    query_udp,
 };
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
-const ANSWER: Duration = Duration::from_secs(3);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const PORT: u16 = 7000;
 const DMZ_VIPS: [&str; 2] = ["198.51.100.53", "2001:db8:0:2::53"];
 const DMZ: &str = r#"cluster: dmz
@@ -81,7 +81,7 @@ impl Segments {
         for host in self.lab.hosts() {
             ensure_quiet(&host.status()?, &host.onemac(&["events", "--json"])?.stdout)
                 .context(when.to_owned())?;
-            ensure_own_programs_ask(host, addr::VIP4.into()).context(when.to_owned())?;
+            ensure_local_clients_reach(host, addr::VIP4.into()).context(when.to_owned())?;
         }
         Ok(())
     }
@@ -91,8 +91,8 @@ fn served(netns: &Netns, clients: &[IpAddr], vips: [IpAddr; 2], hosts: &[&str]) 
     let mut seen = BTreeSet::new();
     for client in clients {
         let to = SocketAddr::new(vips[usize::from(client.is_ipv6())], PORT);
-        seen.insert(ask_udp(netns, *client, to, 10, ANSWER)?.0);
-        seen.insert(fetch_tcp(netns, *client, to, 10_000, ANSWER)?);
+        seen.insert(query_udp(netns, *client, to, 10, REPLY_TIMEOUT)?.0);
+        seen.insert(fetch_tcp(netns, *client, to, 10_000, REPLY_TIMEOUT)?);
     }
     ensure!(seen.iter().eq(hosts), "served by {seen:?}");
     Ok(())
@@ -105,16 +105,20 @@ fn ensure_quiet(status: &Value, events: &str) -> Result<()> {
 }
 
 /// Checks that local clients reach the VIP through the agent's route, without using the VIP as their source address.
-fn ensure_own_programs_ask(host: &Host, vip: IpAddr) -> Result<()> {
+fn ensure_local_clients_reach(host: &Host, vip: IpAddr) -> Result<()> {
     let route = host.netns().ip(&format!("route get {vip}"))?;
     ensure!(route.contains("mtu") && !route.contains(&format!("src {vip} ")), "{route}");
-    fetch_tcp(host.netns(), [0; 4].into(), (vip, PORT).into(), 10, ANSWER).map(drop)
+    fetch_tcp(host.netns(), [0; 4].into(), (vip, PORT).into(), 10, REPLY_TIMEOUT).map(drop)
 }
 
 /// Runs a command for an instance, and returns its exit code and combined output.
 fn onemac(host: &Host, instance: &str, arguments: &str) -> Result<(Option<i32>, String)> {
     let mut command = host.netns().command("timeout");
-    command.args(["-k", "1", "30"]).arg(host.program()?).args(arguments.split(' ')).current_dir(host.dir());
+    command
+        .args(["-k", "1", "30"])
+        .arg(host.binary_path()?)
+        .args(arguments.split(' '))
+        .current_dir(host.dir());
     let output = command.arg("--run-dir").arg(host.dir().join(format!("onemac@{instance}"))).output()?;
     Ok((output.status.code(), String::from_utf8([output.stdout, output.stderr].concat())?))
 }
@@ -126,7 +130,7 @@ fn dmz(host: &Host, arguments: &str) -> Result<String> {
 }
 
 fn start_dmz(host: &Host) -> Result<Process> {
-    let mut command = host.netns().command(&host.program()?.display().to_string());
+    let mut command = host.netns().command(&host.binary_path()?.display().to_string());
     command
         .args(["run", "--instance", "dmz", "--host", &host.name(), "--config"])
         .arg(host.dir().join("dmz.yaml"));
@@ -168,9 +172,10 @@ fn segments_are_independent() -> Result<()> {
     // A connection and a UDP session survive a drain, even though the other agent's rules do not track sessions.
     let to: SocketAddr = (DMZ_VIPS[0].parse::<IpAddr>()?, PORT).into();
     let client: IpAddr = "198.51.100.100".parse()?;
-    let (stream, session) =
-        segments.clients.within(|| Ok((connect_from(client, to, ANSWER)?, UdpSocket::bind((client, 0))?)))?;
-    session.set_read_timeout(Some(ANSWER))?;
+    let (stream, session) = segments
+        .clients
+        .within(|| Ok((connect_from(client, to, REPLY_TIMEOUT)?, UdpSocket::bind((client, 0))?)))?;
+    session.set_read_timeout(Some(REPLY_TIMEOUT))?;
     let ask = || -> Result<[u8; 2]> {
         let mut name = [0; 2];
         session.send_to(b"?", to).and_then(|_| session.recv(&mut name)).context("the session")?;
@@ -185,7 +190,7 @@ fn segments_are_independent() -> Result<()> {
     stream.read_exact(&mut [0; 1000])?;
     ensure!(ask()? == began, "the session has moved");
     drop(stream);
-    let own = fetch_tcp(drained.netns(), [0; 4].into(), to, 10, ANSWER)?;
+    let own = fetch_tcp(drained.netns(), [0; 4].into(), to, 10, REPLY_TIMEOUT)?;
     ensure!(own == other.name(), "the drained host's own programs are answered by {own}");
     segments.first_is_untouched("after a drain")?;
     dmz(drained, "resume")?;
@@ -214,7 +219,7 @@ fn segments_are_independent() -> Result<()> {
     segments.dmz_is_served_by(&["h1", "h2"])?;
     for host in lab.hosts() {
         ensure_quiet(&serde_json::from_str(&dmz(host, "status --json")?)?, &dmz(host, "events --json")?)?;
-        ensure_own_programs_ask(host, to.ip())?;
+        ensure_local_clients_reach(host, to.ip())?;
     }
 
     // The last agent on a host restores everything that any agent changed, whether through `clean` or a normal exit.

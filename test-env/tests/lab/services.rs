@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::dns::Prober;
-use onemac_test_env::machine::undisturbed;
-use onemac_test_env::tcp::Crowd;
-use onemac_test_env::{Host, Lab, Netns, Plan, addr, ask_udp, client_v4, client_v6, fetch_tcp};
+use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::tcp::ConnectionPool;
+use onemac_test_env::{Host, Lab, Netns, Plan, addr, client_v4, client_v6, fetch_tcp, query_udp};
 use serde_json::Value;
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -38,12 +38,12 @@ fn owner(host: &Host, client: Ipv4Addr, service: &str) -> Result<String> {
 #[ignore = "needs root"]
 fn draining_one_service_does_not_move_others() -> Result<()> {
     let mut plan = Plan::hosts(3).lease("3s");
-    plan.definition.more =
+    plan.config.more =
         "services:\n  - { name: dns, ports: [53], protocols: [udp, tcp] }\n  - { name: echo, ports: [7000-7010] }\n"
             .into();
     let lab = Lab::build(&plan)?;
     lab.start_nameservers()?;
-    lab.start_echoes()?;
+    lab.start_echo_servers()?;
     lab.start_agents()?;
     let all_agree =
         || lab.hosts().iter().map(|h| Ok(h.status()?["view"]["agreed"] == true)).collect::<Result<Vec<_>>>();
@@ -63,15 +63,15 @@ fn draining_one_service_does_not_move_others() -> Result<()> {
         .filter(|c| owner(lab.host(1), **c, "dns").ok() != owner(lab.host(1), **c, "echo").ok());
     ensure!(differ.count() > 10, "the services do not differ");
 
-    let crowd = Crowd::open(&lab, 60)?;
+    let crowd = ConnectionPool::open(&lab, 60)?;
     let prober = Prober::new(lab.clients(), 40, 40);
-    prober.udp()?.ensure_once("before")?;
+    prober.udp()?.ensure_answered_once("before")?;
     let ended = lab.host(1).onemac(&["drain", "--host", "h2", "--service", "dns"])?;
     ensure!(ended.code == 0, "{}{}", ended.stdout, ended.stderr);
     lab.wait_until("h2 to have no DNS", PATIENCE, || Ok(owned(lab.host(2))?["dns"] == 0))?;
     ensure!(owned(lab.host(2))?["echo"] > 300, "{:?}", owned(lab.host(2))?);
-    prober.udp()?.ensure_once("UDP after the drain")?;
-    prober.tcp()?.ensure_once("TCP after the drain")?;
+    prober.udp()?.ensure_answered_once("UDP after the drain")?;
+    prober.tcp()?.ensure_answered_once("TCP after the drain")?;
     crowd.wait_unbroken("the drain of another service", PATIENCE)?;
     Ok(())
 }
@@ -80,7 +80,7 @@ fn draining_one_service_does_not_move_others() -> Result<()> {
 #[ignore = "needs root"]
 fn udp_only_services_bypass_conntrack() -> Result<()> {
     let mut plan = Plan::hosts(2);
-    plan.definition.more = "services:\n  - { name: dns, ports: [53], protocols: [udp] }\n".into();
+    plan.config.more = "services:\n  - { name: dns, ports: [53], protocols: [udp] }\n".into();
     let lab = Lab::build(&plan)?;
     lab.start_nameservers()?;
     lab.start_agents()?;
@@ -88,7 +88,7 @@ fn udp_only_services_bypass_conntrack() -> Result<()> {
         Ok(owned(lab.host(1))?["dns"] == 512 && owned(lab.host(2))?["dns"] == 512)
     })?;
     let prober = Prober::new(lab.clients(), 40, 40);
-    prober.udp()?.ensure_once("before")?;
+    prober.udp()?.ensure_answered_once("before")?;
     for host in lab.hosts() {
         ensure!(conntrack_count(host)? == 0, "{} tracks connections", host.name());
         let rules = host.netns().run("nft", &["list", "ruleset"])?;
@@ -100,7 +100,7 @@ fn udp_only_services_bypass_conntrack() -> Result<()> {
 /// Builds a three-host cluster with one service that has the given affinity.
 fn with_affinity(affinity: &str) -> Result<Lab> {
     let mut plan = Plan::hosts(3).lease("3s");
-    plan.definition.more =
+    plan.config.more =
         format!("services:\n  - {{ name: dns, ports: [53], protocols: [udp, tcp], affinity: {affinity} }}\n");
     let lab = Lab::build(&plan)?;
     lab.start_nameservers()?;
@@ -120,7 +120,7 @@ fn network_affinity_maps_subnet_to_one_host() -> Result<()> {
     // All clients are in the same /24 or the same /64.
     let prober = Prober::new(lab.clients(), 60, 60);
     for log in [prober.udp()?, prober.tcp()?] {
-        log.ensure_once("one network")?;
+        log.ensure_answered_once("one network")?;
         let v4: Vec<_> = log.shares().into_iter().filter(|(_, (v4, _))| *v4 > 0).collect();
         let v6: Vec<_> = log.shares().into_iter().filter(|(_, (_, v6))| *v6 > 0).collect();
         ensure!(v4.len() == 1 && v6.len() == 1, "{v4:?} {v6:?}");
@@ -138,9 +138,9 @@ fn network_affinity_maps_subnet_to_one_host() -> Result<()> {
 fn client_port_affinity_spreads_one_client() -> Result<()> {
     let lab = with_affinity("client-port")?;
     let one = vec![IpAddr::V4(Ipv4Addr::new(198, 18, 0, 7)); 90];
-    let prober = Prober::at(lab.clients(), one);
+    let prober = Prober::with_clients(lab.clients(), one);
     for log in [prober.udp()?, prober.tcp()?] {
-        log.ensure_once("one client, many ports")?;
+        log.ensure_answered_once("one client, many ports")?;
         ensure!(log.shares().len() == 3, "{:?}", log.shares());
     }
     // The slice cannot be determined without the port.
@@ -153,8 +153,8 @@ fn client_port_affinity_spreads_one_client() -> Result<()> {
     // Changing the affinity is refused, because a client could have two owners while the hosts switch over one at a
     // time.
     let host = lab.host(1);
-    let file = std::fs::read_to_string(host.definition_path())?;
-    std::fs::write(host.definition_path(), file.replace("client-port", "client"))?;
+    let file = std::fs::read_to_string(host.config_path())?;
+    std::fs::write(host.config_path(), file.replace("client-port", "client"))?;
     let ended = host.onemac(&["reload"])?;
     ensure!(ended.code == 2 && ended.stderr.contains("affinity of dns"), "{ended:?}");
     Ok(())
@@ -166,18 +166,18 @@ fn client_port_affinity_spreads_one_client() -> Result<()> {
 fn adding_and_removing_services_does_not_disrupt_clients() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
     lab.start_nameservers()?;
-    lab.start_echoes()?;
+    lab.start_echo_servers()?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    let crowd = Crowd::open(&lab, 60)?;
+    let crowd = ConnectionPool::open(&lab, 60)?;
     let watch = Prober::new(lab.clients(), 60, 60).watch(Duration::from_millis(100))?;
     let echo = "  - { name: echo, ports: [7000-7010] }\n";
     let dns = "  - { name: dns, ports: [53], protocols: [udp, tcp] }\n";
     let both = "  - { name: all, ports: [53, 7000-7010], protocols: [udp, tcp] }\n";
     for services in [echo, &format!("{echo}{dns}"), both, dns, ""] {
-        let mut definition = lab.definition().clone();
-        definition.more = if services.is_empty() { String::new() } else { format!("services:\n{services}") };
-        lab.hosts().iter().try_for_each(|host| host.write_definition(&definition))?;
+        let mut config = lab.config().clone();
+        config.more = if services.is_empty() { String::new() } else { format!("services:\n{services}") };
+        lab.hosts().iter().try_for_each(|host| host.write_config(&config))?;
         for host in lab.hosts() {
             let ended = host.onemac(&["reload"])?;
             ensure!(ended.code == 0, "{ended:?}");
@@ -196,7 +196,7 @@ fn adding_and_removing_services_does_not_disrupt_clients() -> Result<()> {
         crowd.wait_unbroken(services, PATIENCE)?;
     }
     let log = watch.stop()?;
-    log.ensure_never_twice("through it all")?;
+    log.ensure_no_duplicates("through it all")?;
     eprintln!("{} of {} queries were lost", log.lost(), log.queries());
     Ok(())
 }
@@ -208,8 +208,8 @@ fn same_port_can_have_different_hosts_per_vip() -> Result<()> {
     const PORT: u16 = 9000;
     let second = Ipv4Addr::new(192, 0, 2, 60);
     let mut plan = Plan::hosts(3).lease("3s");
-    plan.definition.vips.push(second.into());
-    plan.definition.more = format!(
+    plan.config.vips.push(second.into());
+    plan.config.more = format!(
         "services:\n  - {{ name: one, ports: [{PORT}], protocols: [udp, tcp], vips: [{}, \"{}\"], hosts: [h1, h2] }}\n  \
          - {{ name: other, ports: [{PORT}], protocols: [udp, tcp], vips: [{second}], hosts: [h3] }}\n",
         addr::VIP4,
@@ -227,7 +227,7 @@ fn same_port_can_have_different_hosts_per_vip() -> Result<()> {
     let mut of_one = BTreeSet::new();
     for (client, vip) in client_v4(12).into_iter().flat_map(|c| [(c, addr::VIP4), (c, second)]) {
         let server = SocketAddr::new(vip.into(), PORT);
-        let (who, _) = ask_udp(lab.clients(), client, server, 100, PATIENCE)?;
+        let (who, _) = query_udp(lab.clients(), client, server, 100, PATIENCE)?;
         ensure!((who == "h3") == (vip == second), "{client} was served by {who} at {vip}");
         let by_tcp = fetch_tcp(lab.clients(), client, server, 20_000, PATIENCE)?;
         ensure!(by_tcp == who, "{client} was served by {who} and {by_tcp} at {vip}");
@@ -236,7 +236,7 @@ fn same_port_can_have_different_hosts_per_vip() -> Result<()> {
         }
     }
     for client in client_v6(4) {
-        let (who, _) = ask_udp(lab.clients(), client, (addr::VIP6, PORT).into(), 100, PATIENCE)?;
+        let (who, _) = query_udp(lab.clients(), client, (addr::VIP6, PORT).into(), 100, PATIENCE)?;
         ensure!(who != "h3", "{client} was served by h3");
     }
     ensure!(of_one.len() == 2, "{of_one:?}");
@@ -273,13 +273,13 @@ impl Tunnel {
 #[test]
 #[ignore = "needs root"]
 fn portless_protocol_reaches_same_host_as_its_service() -> Result<()> {
-    undisturbed(keys_and_packets_reach_one_host)
+    retry_on_disturbance(keys_and_packets_reach_one_host)
 }
 
 fn keys_and_packets_reach_one_host() -> Result<()> {
     // Queries are not retried, so use a lease that survives a machine stall.
     let mut plan = Plan::hosts(2).lease("3s");
-    plan.definition.more =
+    plan.config.more =
         "services:\n  - { name: ipsec, ports: [500], protocols: [udp, esp], track: sessions }\n".into();
     let lab = Lab::build(&plan)?;
     lab.start_agents()?;
@@ -301,7 +301,7 @@ fn keys_and_packets_reach_one_host() -> Result<()> {
     };
     let mut of_h1 = Vec::new();
     for client in client_v4(20) {
-        let (host, _) = ask_udp(lab.clients(), client, (addr::VIP4, 500).into(), 10, PATIENCE)?;
+        let (host, _) = query_udp(lab.clients(), client, (addr::VIP4, 500).into(), 10, PATIENCE)?;
         let hosts = reached(client)?;
         ensure!(hosts == [host.as_str()], "{client}: {host} has UDP, {hosts:?} ESP");
         of_h1.extend((host == "h1").then_some(client));

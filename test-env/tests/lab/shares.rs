@@ -17,7 +17,7 @@ fn every_query_is_answered_once_by_udp_and_tcp_v4_and_v6() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn every_query_is_answered_once_in_multicast_modes() -> Result<()> {
-    addr::GROUP_MODES.into_iter().try_for_each(answered_once)
+    addr::MULTICAST_MODES.into_iter().try_for_each(answered_once)
 }
 
 fn answered_once(link: &str) -> Result<()> {
@@ -25,9 +25,9 @@ fn answered_once(link: &str) -> Result<()> {
     let prober = Prober::new(lab.clients(), 250, 250);
     let tap = Capture::start(lab.clients(), "eth0")?;
     let udp = prober.udp()?;
-    udp.ensure_once("UDP")?;
+    udp.ensure_answered_once("UDP")?;
     let tcp = prober.tcp()?;
-    tcp.ensure_once("TCP")?;
+    tcp.ensure_answered_once("TCP")?;
     // A client reaches the same host over every protocol.
     for client in prober.clients() {
         assert_eq!(udp.server_of(*client), tcp.server_of(*client), "{client}");
@@ -55,7 +55,7 @@ fn answered_once(link: &str) -> Result<()> {
 fn slices_and_clients_follow_host_weights() -> Result<()> {
     let mut plan = Plan::hosts(3);
     // Splitting 1024 slices 3:2:0 gives 614.4 and 409.6, which the largest remainder method rounds to 614 and 410.
-    for (member, weight) in plan.definition.hosts.iter_mut().zip([3, 2, 0]) {
+    for (member, weight) in plan.config.hosts.iter_mut().zip([3, 2, 0]) {
         member.weight = weight;
     }
     let lab = Lab::start(&plan)?;
@@ -78,7 +78,7 @@ fn slices_and_clients_follow_host_weights() -> Result<()> {
     })?;
     let prober = Prober::new(lab.clients(), 500, 500);
     let log = prober.udp()?;
-    log.ensure_once("UDP")?;
+    log.ensure_answered_once("UDP")?;
     let shares = log.shares();
     assert!(!shares.contains_key("h3"), "a host of weight 0 serves: {shares:?}");
     // h1 is expected to get 60 % of the 1000 clients. The standard deviation is 15.5, so ±124 allows eight standard
@@ -94,7 +94,7 @@ fn owner_command_reports_serving_host() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let prober = Prober::new(lab.clients(), 12, 12);
     let log = prober.udp()?;
-    log.ensure_once("UDP")?;
+    log.ensure_answered_once("UDP")?;
     for client in prober.clients() {
         let told = lab.host(1).onemac(&["owner", &client.to_string(), "--json"])?;
         assert_eq!(told.code, 0, "{told:?}");

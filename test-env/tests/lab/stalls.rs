@@ -15,12 +15,12 @@ use anyhow::{Context, Result, bail, ensure};
 use onemac_test_env::flood::{Flood, kinds};
 use onemac_test_env::frames::{Injector, mac, udp_datagram};
 use onemac_test_env::numbered::{Clients, Load};
-use onemac_test_env::{Host, Lab, Plan, Surroundings, addr, neighbour_v4};
+use onemac_test_env::{AgentOptions, Host, Lab, Plan, addr, neighbour_v4};
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Duration of a stall. It is longer than the lease used in these tests.
-const A_WHILE: Duration = Duration::from_secs(5);
+const STALL_DURATION: Duration = Duration::from_secs(5);
 
 /// Returns the warnings in a host's status, each formatted as a single line.
 fn warnings(host: &Host) -> Result<Vec<String>> {
@@ -39,22 +39,22 @@ fn wait_for_warning(lab: &Lab, host: &Host, words: &str) -> Result<()> {
 }
 
 /// Returns a plan with a lease long enough to survive a stall of a second or two.
-fn patient(hosts: u8) -> Plan {
+fn plan_with_long_lease(hosts: u8) -> Plan {
     Plan::hosts(hosts).lease("3s")
 }
 
 /// Returns the incarnations of all hosts. A host starts a new one if its lease expires or its agent stalls for that
 /// long.
-fn lives(lab: &Lab) -> Result<Vec<u64>> {
+fn incarnations(lab: &Lab) -> Result<Vec<u64>> {
     lab.hosts().iter().map(Host::incarnation).collect()
 }
 
 /// Fails unless all hosts keep their incarnations for a while.
-fn ensure_all_go_on(lab: &Lab) -> Result<()> {
-    let before = lives(lab)?;
-    let until = Instant::now() + A_WHILE;
+fn ensure_incarnations_are_stable(lab: &Lab) -> Result<()> {
+    let before = incarnations(lab)?;
+    let until = Instant::now() + STALL_DURATION;
     while Instant::now() < until {
-        let anew = lab.hosts().iter().zip(&before).zip(lives(lab)?).find(|((_, was), is)| *was != is);
+        let anew = lab.hosts().iter().zip(&before).zip(incarnations(lab)?).find(|((_, was), is)| *was != is);
         if let Some(((host, _), _)) = anew {
             bail!("{} began anew\n{}", host.name(), host.agent_log(20));
         }
@@ -63,23 +63,23 @@ fn ensure_all_go_on(lab: &Lab) -> Result<()> {
     lab.wait_settled().map(drop)
 }
 
-fn with(environment: &[(&str, &str)]) -> Surroundings {
+fn with(environment: &[(&str, &str)]) -> AgentOptions {
     let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).into());
-    Surroundings { environment: environment.iter().map(owned).collect(), ..Surroundings::default() }
+    AgentOptions { environment: environment.iter().map(owned).collect(), ..AgentOptions::default() }
 }
 
 #[test]
 #[ignore = "needs root"]
 fn stalled_log_reader_does_not_block_agent() -> Result<()> {
-    let lab = Lab::build(&patient(2))?;
+    let lab = Lab::build(&plan_with_long_lease(2))?;
     let host = lab.host(1);
     let (mut log, errors) = std::io::pipe()?;
     lab.host(2).start_agent()?;
     // With trace logging, the agent writes thousands of lines per second that nothing reads.
-    host.start_agent_in(Surroundings { errors: Some(errors.into()), ..with(&[("ONEMAC_LOG", "trace")]) })?;
+    host.start_agent_with(AgentOptions { errors: Some(errors.into()), ..with(&[("ONEMAC_LOG", "trace")]) })?;
     lab.wait_settled()?;
     wait_for_warning(&lab, host, "is dropping log lines")?;
-    ensure_all_go_on(&lab)?;
+    ensure_incarnations_are_stable(&lab)?;
 
     // When a reader resumes, the log reports that lines were dropped.
     let stop = AtomicBool::new(false);
@@ -112,11 +112,11 @@ fn stalled_log_reader_does_not_block_agent() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn closed_log_pipe_does_not_kill_agent() -> Result<()> {
-    let lab = Lab::build(&patient(2))?;
+    let lab = Lab::build(&plan_with_long_lease(2))?;
     let (log, errors) = std::io::pipe()?;
     lab.host(2).start_agent()?;
     let host = lab.host(1);
-    host.start_agent_in(Surroundings { errors: Some(errors.into()), ..Surroundings::default() })?;
+    host.start_agent_with(AgentOptions { errors: Some(errors.into()), ..AgentOptions::default() })?;
     lab.wait_settled()?;
     drop(log);
     // Stop the peer to make the agent log something.
@@ -124,7 +124,7 @@ fn closed_log_pipe_does_not_kill_agent() -> Result<()> {
     wait_for_warning(&lab, host, "is dropping log lines")?;
     lab.host(2).start_agent()?;
     lab.wait_settled()?;
-    ensure_all_go_on(&lab)
+    ensure_incarnations_are_stable(&lab)
 }
 
 /// Returns all messages queued on a socket.
@@ -156,7 +156,7 @@ fn fill(path: &Path) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn systemd_notifications_are_nonblocking_and_rate_limited() -> Result<()> {
-    let lab = Lab::build(&patient(2))?;
+    let lab = Lab::build(&plan_with_long_lease(2))?;
     let host = lab.host(1);
     let path = lab.dir().join("notify");
     let systemd = UnixDatagram::bind(&path)?;
@@ -164,9 +164,9 @@ fn systemd_notifications_are_nonblocking_and_rate_limited() -> Result<()> {
     fill(&path)?;
     lab.host(2).start_agent()?;
     let notify = path.to_str().context("a strange path")?;
-    host.start_agent_in(with(&[("NOTIFY_SOCKET", notify), ("WATCHDOG_USEC", "3000000")]))?;
+    host.start_agent_with(with(&[("NOTIFY_SOCKET", notify), ("WATCHDOG_USEC", "3000000")]))?;
     lab.wait_settled()?;
-    ensure_all_go_on(&lab)?;
+    ensure_incarnations_are_stable(&lab)?;
 
     // The notifications that did not fit in the queue are delivered now.
     let mut heard = String::new();
@@ -190,7 +190,7 @@ fn systemd_notifications_are_nonblocking_and_rate_limited() -> Result<()> {
     ensure!(count <= most, "{count} messages in {:?}", began.elapsed());
 
     fill(&path)?;
-    ensure_all_go_on(&lab)?;
+    ensure_incarnations_are_stable(&lab)?;
     let status = host.stop_agent()?;
     ensure!(status.success(), "it ended with {status}");
     Ok(())
@@ -199,9 +199,9 @@ fn systemd_notifications_are_nonblocking_and_rate_limited() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn stalled_disk_stops_recording_without_blocking_agent() -> Result<()> {
-    let mut plan = patient(3);
+    let mut plan = plan_with_long_lease(3);
     // A short heartbeat interval generates many inputs quickly.
-    plan.definition.heartbeat = Some("20ms".into());
+    plan.config.heartbeat = Some("20ms".into());
     let lab = Lab::build(&plan)?;
     let host = lab.host(1);
     // A named pipe can be opened like a file, and blocks writes like a stalled disk.
@@ -211,11 +211,11 @@ fn stalled_disk_stops_recording_without_blocking_agent() -> Result<()> {
     lab.host(2).start_agent()?;
     lab.host(3).start_agent()?;
     let arguments = vec!["--record".into(), path.into()];
-    host.start_agent_in(Surroundings { arguments, ..Surroundings::default() })?;
+    host.start_agent_with(AgentOptions { arguments, ..AgentOptions::default() })?;
     lab.wait_settled()?;
     // The agent records more inputs than its write queue can hold.
     wait_for_warning(&lab, host, "the disk is too slow")?;
-    ensure_all_go_on(&lab)?;
+    ensure_incarnations_are_stable(&lab)?;
     let status = host.stop_agent()?;
     ensure!(status.success(), "it ended with {status}");
     Ok(())
@@ -248,8 +248,8 @@ fn runs_with_warning_when_memory_cannot_be_locked() -> Result<()> {
     // Simulate a systemd unit that does not allow locked memory, with a low limit and no capability to raise it.
     let mut command = host.netns().command("prlimit");
     command.args(["--memlock=65536:65536", "setpriv", "--bounding-set=-ipc_lock,-sys_resource"]);
-    command.args(["--inh-caps=-ipc_lock,-sys_resource"]).arg(host.program()?);
-    command.args(["run", "--host", "h1", "--config"]).arg(host.definition_path());
+    command.args(["--inh-caps=-ipc_lock,-sys_resource"]).arg(host.binary_path()?);
+    command.args(["run", "--host", "h1", "--config"]).arg(host.config_path());
     command.arg("--run-dir").arg(host.run_dir());
     let _agent = onemac_test_env::Process::start(command, "onemac run", &host.agent_log_path(), false)?;
     wait_for_warning(&lab, host, "memory is not locked")
@@ -258,7 +258,7 @@ fn runs_with_warning_when_memory_cannot_be_locked() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn another_user_cannot_take_the_lock() -> Result<()> {
-    let lab = Lab::build(&patient(1))?;
+    let lab = Lab::build(&plan_with_long_lease(1))?;
     let host = lab.host(1);
     // Any user can bind an abstract socket name, so the agent must not depend on one.
     let _squatter = host
@@ -276,11 +276,11 @@ fn another_user_cannot_take_the_lock() -> Result<()> {
     let other = lab.dir().join("other");
     fs::create_dir_all(&other)?;
     let mut second = host.netns().command("timeout");
-    second.args(["-k", "1", "20"]).arg(host.program()?).args(["run", "--host", "h1", "--config"]);
-    let output = second.arg(host.definition_path()).arg("--run-dir").arg(&other).output()?;
+    second.args(["-k", "1", "20"]).arg(host.binary_path()?).args(["run", "--host", "h1", "--config"]);
+    let output = second.arg(host.config_path()).arg("--run-dir").arg(&other).output()?;
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.code() == Some(1) && said.contains("another onemac agent"), "{output:?}");
-    ensure_all_go_on(&lab)
+    ensure_incarnations_are_stable(&lab)
 }
 
 #[test]
@@ -312,14 +312,14 @@ fn corrupt_sysctl_backup_does_not_block_startup() -> Result<()> {
 #[ignore = "needs root"]
 fn oversized_reports_arrive_over_service_network() -> Result<()> {
     let mut plan = Plan::hosts(3);
-    plan.definition.slices = 4096;
+    plan.config.slices = 4096;
     let service = |n: u16| format!("  - {{ name: service-{n}, ports: [{}], protocols: [udp] }}\n", 1000 + n);
-    plan.definition.more = format!("services:\n{}", (1..=5).map(service).collect::<String>());
+    plan.config.more = format!("services:\n{}", (1..=5).map(service).collect::<String>());
     let lab = Lab::build(&plan)?;
     lab.start_agents()?;
     lab.wait_settled()?;
     // Wait longer than the age limit below, so that frames sent during startup do not count.
-    sleep(A_WHILE);
+    sleep(STALL_DURATION);
     lab.wait_until("frames of all hosts at all hosts", PATIENCE, || {
         for host in lab.hosts() {
             let status = host.status()?;
@@ -338,7 +338,7 @@ fn oversized_reports_arrive_over_service_network() -> Result<()> {
 #[ignore = "needs root"]
 fn only_owner_replies_to_packets_sent_to_host_mac() -> Result<()> {
     const PORT: u16 = 9000;
-    let lab = Lab::build(&patient(3))?;
+    let lab = Lab::build(&plan_with_long_lease(3))?;
     let _servers = lab.hosts().iter().map(|host| host.start_server(PORT)).collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
@@ -391,15 +391,15 @@ fn frames_sent(host: &Host) -> Result<usize> {
 #[test]
 #[ignore = "needs root"]
 fn unauthenticated_flood_does_not_expire_lease() -> Result<()> {
-    const LOAD: Load = Load { v4: 20, v6: 20, every: Duration::from_millis(100) };
-    let lab = Lab::build(&patient(3))?;
+    const LOAD: Load = Load { v4: 20, v6: 20, interval: Duration::from_millis(100) };
+    let lab = Lab::build(&plan_with_long_lease(3))?;
     lab.start_responders()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     let host = lab.host(1);
     let recording = lab.dir().join("recording");
     let arguments = vec!["--record".into(), recording.clone().into()];
-    let kinds = kinds(&lab, host, Surroundings { arguments, ..Surroundings::default() }, lab.host(2))?;
+    let kinds = kinds(&lab, host, AgentOptions { arguments, ..AgentOptions::default() }, lab.host(2))?;
     let before = host.incarnation()?;
     let clients = Clients::start(lab.clients(), LOAD)?;
     let count = || -> Result<_> { Ok((entries(&recording)?, frames_sent(host)?, Instant::now())) };
@@ -408,12 +408,12 @@ fn unauthenticated_flood_does_not_expire_lease() -> Result<()> {
         Ok((a_second(entries(&recording)? - inputs), a_second(frames_sent(host)? - frames)))
     };
     let calm = count()?;
-    sleep(A_WHILE);
+    sleep(STALL_DURATION);
     let calm = since(calm)?;
     for kind in kinds {
         let busy = count()?;
         let flood = Flood::start(lab.neighbour(), kind.frames, 50_000)?;
-        let until = Instant::now() + A_WHILE;
+        let until = Instant::now() + STALL_DURATION;
         while Instant::now() < until {
             // The flood does not reach the other hosts, so only the test machine itself can delay them.
             let now = host.incarnation().with_context(|| kind.name)?;
@@ -432,5 +432,5 @@ fn unauthenticated_flood_does_not_expire_lease() -> Result<()> {
     }
     let ended = Instant::now();
     lab.wait_until("every client is served", PATIENCE, || Ok(clients.all_answered_since(ended)))?;
-    clients.stop()?.ensure_never_twice("in a flood")
+    clients.stop()?.ensure_no_duplicates("in a flood")
 }

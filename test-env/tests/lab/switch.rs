@@ -5,11 +5,11 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::Prober;
 use onemac_test_env::frames::{self, mac};
-use onemac_test_env::{Capture, Chatter, Host, Lab, Plan, addr};
+use onemac_test_env::{BackgroundSender, Capture, Host, Lab, Plan, addr};
 
 /// Makes a host's VIP interface send frames: its own requests, and the multicast listener reports that are sent when an
 /// interface comes up.
-fn provoke(host: &Host) -> Result<()> {
+fn send_from_vip_interface(host: &Host) -> Result<()> {
     let netns = host.netns();
     // The pings may get no reply, because the reply belongs to the pinged machine's slice. Only the sending matters
     // here.
@@ -28,7 +28,7 @@ fn cluster_mac_stays_masked_during_start_stop_and_takeover() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
     let mut switch = lab.switch().watch(lab.dir())?;
     let host = lab.host(1);
-    let chatter = Chatter::start(host);
+    let chatter = BackgroundSender::start(host);
     let step = |what: &str, act: &dyn Fn() -> Result<()>| -> Result<()> {
         act()?;
         // Stay in each state until some frames have been sent.
@@ -60,7 +60,7 @@ fn cluster_mac_stays_masked_during_start_stop_and_takeover() -> Result<()> {
             ensure!(clean.code == 0, "{clean:?}");
         }
     }
-    let sightings = switch.sightings(addr::CLUSTER_MAC)?;
+    let sightings = switch.changes_for_mac(addr::CLUSTER_MAC)?;
     ensure!(sightings.is_empty(), "the switch learned the cluster MAC:\n{}", sightings.join("\n"));
     Ok(())
 }
@@ -80,7 +80,7 @@ fn switch_never_learns_cluster_mac() -> Result<()> {
     lab.start_nameservers()?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    lab.hosts().iter().try_for_each(provoke)?;
+    lab.hosts().iter().try_for_each(send_from_vip_interface)?;
 
     // Stop the agent gracefully and start it again.
     lab.host(1).stop_agent()?;
@@ -88,7 +88,7 @@ fn switch_never_learns_cluster_mac() -> Result<()> {
     lab.host(1).start_agent()?;
     // Kill the agent, bounce the interface while it is gone, and let a new agent take over.
     lab.host(2).kill_agent();
-    provoke(lab.host(2))?;
+    send_from_vip_interface(lab.host(2))?;
     lab.host(2).start_agent()?;
     lab.wait_settled()?;
     // Kill the agent and run `clean`.
@@ -97,7 +97,7 @@ fn switch_never_learns_cluster_mac() -> Result<()> {
     ensure!(clean.code == 0, "{clean:?}");
     lab.host(3).start_agent()?;
     lab.wait_settled()?;
-    lab.hosts().iter().try_for_each(provoke)?;
+    lab.hosts().iter().try_for_each(send_from_vip_interface)?;
     // Also bounce the underlying NIC and toggle its promiscuous mode.
     lab.host(1).set_cable(false)?;
     lab.host(1).set_cable(true)?;
@@ -106,17 +106,17 @@ fn switch_never_learns_cluster_mac() -> Result<()> {
 
     let log = clients.stop()?;
     ensure!(log.answered_once() > 0, "nobody was served, so nothing is shown");
-    let sightings = switch.sightings(addr::CLUSTER_MAC)?;
+    let sightings = switch.changes_for_mac(addr::CLUSTER_MAC)?;
     ensure!(sightings.is_empty(), "the switch learned the cluster MAC:\n{}", sightings.join("\n"));
     ensure!(
-        !switch.sightings(&lab.host(1).mac())?.is_empty(),
+        !switch.changes_for_mac(&lab.host(1).mac())?.is_empty(),
         "the watch does not even see a host's own MAC"
     );
     for (tap, host) in taps.into_iter().zip(lab.hosts()) {
         let name = host.name();
         // Frames that enter the switch port were sent by the host.
         for frame in tap.stop()?.iter().filter(|frame| !frame.outgoing) {
-            let from = frames::ends(&frame.data).map(|(source, _)| source);
+            let from = frames::mac_addresses(&frame.data).map(|(source, _)| source);
             ensure!(
                 from != Some(mac(addr::CLUSTER_MAC)),
                 "{name} sent a frame by the cluster MAC: {frame:?}"
@@ -129,16 +129,16 @@ fn switch_never_learns_cluster_mac() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn vips_are_advertised_only_with_cluster_mac() -> Result<()> {
-    told("unicast")
+    check_advertised_macs("unicast")
 }
 
 #[test]
 #[ignore = "needs root"]
 fn vip_interface_mac_stays_hidden_in_multicast_modes() -> Result<()> {
-    addr::GROUP_MODES.into_iter().try_for_each(told)
+    addr::MULTICAST_MODES.into_iter().try_for_each(check_advertised_macs)
 }
 
-fn told(link: &str) -> Result<()> {
+fn check_advertised_macs(link: &str) -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2).link(link))?;
     let taps = lab
         .hosts()
@@ -149,13 +149,13 @@ fn told(link: &str) -> Result<()> {
     lab.start_agents()?;
     lab.wait_settled()?;
     let prober = Prober::new(lab.clients(), 30, 30);
-    prober.udp()?.ensure_once("UDP")?;
+    prober.udp()?.ensure_answered_once("UDP")?;
     // Flush the neighbour caches, so that the hosts have to resolve their router in order to reply.
     for host in lab.hosts() {
         host.netns().ip("neigh flush all")?;
     }
-    prober.udp()?.ensure_once("UDP after the hosts forgot their router")?;
-    lab.hosts().iter().try_for_each(provoke)?;
+    prober.udp()?.ensure_answered_once("UDP after the hosts forgot their router")?;
+    lab.hosts().iter().try_for_each(send_from_vip_interface)?;
 
     let cluster_mac = mac(addr::cluster_mac(link));
     // An interface cannot have a multicast MAC, so in those modes the VIP interface has a different address, which must

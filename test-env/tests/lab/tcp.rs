@@ -7,7 +7,7 @@ use std::thread::{sleep, spawn};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::tcp::{Crowd, How, Load, Newcomers, PORT, Phase};
+use onemac_test_env::tcp::{CloseReason, ConnectionGenerator, ConnectionPool, Load, PORT, Phase};
 use onemac_test_env::{Host, Lab, Plan, addr};
 
 /// The timeout is generous because other work may occupy both CPUs.
@@ -15,7 +15,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Returns a load with few connections and a short stall timeout.
 fn load(connections: usize) -> Load {
-    Load { addresses: 30, patience: Duration::from_millis(800), ..Load::of(connections) }
+    Load { addresses: 30, stall_timeout: Duration::from_millis(800), ..Load::with_connections(connections) }
 }
 
 /// Builds a lab whose first host has the VIPs assigned directly, without an agent.
@@ -30,12 +30,12 @@ fn give_addresses(host: &Host) -> Result<()> {
     host.netns().ip(&format!("addr add {v4}/32 dev eth0\naddr add {v6}/128 dev eth0 nodad")).map(drop)
 }
 
-fn crowd(lab: &Lab, count: usize) -> Result<Crowd> {
-    lab.start_echoes()?;
-    Crowd::open_with(lab.clients(), load(count))
+fn crowd(lab: &Lab, count: usize) -> Result<ConnectionPool> {
+    lab.start_echo_servers()?;
+    ConnectionPool::open_with(lab.clients(), load(count))
 }
 
-fn wait_answers(lab: &Lab, crowd: &Crowd, each: u64) -> Result<()> {
+fn wait_answers(lab: &Lab, crowd: &ConnectionPool, each: u64) -> Result<()> {
     let answered = || Ok(crowd.connections().iter().all(|one| one.answered >= each));
     lab.wait_until("every connection has its answers", PATIENCE, answered).map(drop)
 }
@@ -44,9 +44,9 @@ fn wait_answers(lab: &Lab, crowd: &Crowd, each: u64) -> Result<()> {
 #[ignore = "needs root"]
 fn connections_stay_alive_and_close_cleanly() -> Result<()> {
     let lab = plain()?;
-    lab.start_echoes()?;
-    let load = Load { every: Duration::from_millis(20), ..load(200) };
-    let crowd = Crowd::open_with(lab.clients(), load)?;
+    lab.start_echo_servers()?;
+    let load = Load { interval: Duration::from_millis(20), ..load(200) };
+    let crowd = ConnectionPool::open_with(lab.clients(), load)?;
     wait_answers(&lab, &crowd, 300)?;
     let report = crowd.report();
     ensure!(report.alive == 200 && report.by_host == [(1, 200)].into(), "{report}");
@@ -66,8 +66,8 @@ fn connections_of_a_host_are_renewed() -> Result<()> {
     let lab = plain()?;
     let crowd = crowd(&lab, 40)?;
     wait_answers(&lab, &crowd, 3)?;
-    assert_eq!(crowd.renew(2)?, 0);
-    assert_eq!(crowd.renew(1)?, 40);
+    assert_eq!(crowd.reconnect_from_host(2)?, 0);
+    assert_eq!(crowd.reconnect_from_host(1)?, 40);
     let report = crowd.report();
     ensure!(report.alive == 40 && report.closed == 40, "{report}");
     report.ensure_unbroken("renewed")?;
@@ -77,15 +77,15 @@ fn connections_of_a_host_are_renewed() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn detects_server_close_and_reset() -> Result<()> {
-    for (reset, how) in [(false, How::Eof), (true, How::Reset)] {
+    for (reset, how) in [(false, CloseReason::Eof), (true, CloseReason::Reset)] {
         let lab = plain()?;
         let crowd = crowd(&lab, 40)?;
         wait_answers(&lab, &crowd, 3)?;
-        lab.host(1).cut_echo(reset);
+        lab.host(1).close_echo_connections(reset);
         let ended = || Ok(crowd.connections().iter().all(|one| one.ended.is_some()));
         lab.wait_until("all connections have ended", PATIENCE, ended)?;
         for one in crowd.connections() {
-            assert_eq!(one.ended.as_ref().map(|ended| ended.how), Some(how), "{one}");
+            assert_eq!(one.ended.as_ref().map(|ended| ended.reason), Some(how), "{one}");
         }
         assert!(crowd.report().ensure_unbroken("cut").is_err());
     }
@@ -110,9 +110,9 @@ fn measures_outage_without_breaking_connections() -> Result<()> {
     // The last echoed byte may have been sent up to 100 ms before the cut, but not after it.
     let least = silent.saturating_sub(Duration::from_millis(200));
     for one in crowd.connections() {
-        ensure!(one.longest_gap >= least.min(load(1).patience), "{one}, after {silent:?} of silence");
+        ensure!(one.longest_gap >= least.min(load(1).stall_timeout), "{one}, after {silent:?} of silence");
     }
-    ensure!(crowd.take_longest_gap() >= load(1).patience, "{report}");
+    ensure!(crowd.take_longest_gap() >= load(1).stall_timeout, "{report}");
     wait_answers(&lab, &crowd, 100)?;
     ensure!(crowd.take_longest_gap() > Duration::ZERO, "nothing was measured");
     Ok(())
@@ -130,11 +130,11 @@ fn detects_lost_or_duplicated_byte() -> Result<()> {
                 lab.host(1).netns().within(|| Ok(TcpListener::bind(SocketAddr::new(vip, PORT))?))?;
             spawn(move || {
                 for stream in listener.incoming() {
-                    spawn(move || cheat(stream?, doubled));
+                    spawn(move || faulty_echo(stream?, doubled));
                 }
             });
         }
-        let crowd = Crowd::open_with(lab.clients(), load(6))?;
+        let crowd = ConnectionPool::open_with(lab.clients(), load(6))?;
         let ended = || Ok(crowd.report().garbled == 6);
         lab.wait_until("all are garbled", PATIENCE, ended)?;
         assert!(crowd.report().ensure_unbroken("garbled").is_err());
@@ -143,7 +143,7 @@ fn detects_lost_or_duplicated_byte() -> Result<()> {
 }
 
 /// Echoes all bytes except the seventh, which it drops or duplicates.
-fn cheat(mut stream: std::net::TcpStream, doubled: bool) -> std::io::Result<()> {
+fn faulty_echo(mut stream: std::net::TcpStream, doubled: bool) -> std::io::Result<()> {
     stream.write_all(&[1])?;
     for turn in 1.. {
         let mut byte = [0];
@@ -205,13 +205,13 @@ fn slowest_reset(hold_back: bool) -> Result<Duration> {
     for one in crowd.connections() {
         let ended = one.ended.as_ref().context("it lives")?;
         ensure!(!ended.segments.is_empty() && ended.unanswered > 0, "{one}");
-        slowest = slowest.max(ended.told_after(healed));
+        slowest = slowest.max(ended.delay_after(healed));
     }
     eprintln!("the slowest reset came {slowest:?} after the first segment that could bring it");
     Ok(slowest)
 }
 
-fn retransmitted(crowd: &Crowd) -> Vec<u32> {
+fn retransmitted(crowd: &ConnectionPool) -> Vec<u32> {
     crowd.connections().iter().map(|one| one.retransmitted).collect()
 }
 
@@ -219,11 +219,11 @@ fn retransmitted(crowd: &Crowd) -> Vec<u32> {
 #[ignore = "needs root"]
 fn new_connections_are_served_and_counted() -> Result<()> {
     let lab = plain()?;
-    lab.start_echoes()?;
-    let newcomers = Newcomers::start(lab.clients(), 100, 1)?;
+    lab.start_echo_servers()?;
+    let newcomers = ConnectionGenerator::start(lab.clients(), 100, 1)?;
     sleep(Duration::from_secs(2));
     let half = Instant::now();
-    let first = newcomers.until(half)?;
+    let first = newcomers.wait_until(half)?;
     first.ensure_served("undisturbed")?;
     sleep(Duration::from_secs(1));
     let all = newcomers.stop()?;
@@ -253,7 +253,7 @@ fn detects_retransmission_in_each_connection_phase() -> Result<()> {
     ];
     for (phase, segments) in rules {
         let lab = plain()?;
-        lab.start_echoes()?;
+        lab.start_echo_servers()?;
         let mut table = String::from("table inet lossy {\n");
         for (ip, address) in [("ip", "ipv4_addr"), ("ip6", "ipv6_addr")] {
             table += &format!(
@@ -271,11 +271,11 @@ fn detects_retransmission_in_each_connection_phase() -> Result<()> {
         std::fs::write(lab.dir().join("lossy.nft"), table)?;
         let rules = lab.dir().join("lossy.nft");
         lab.host(1).netns().run("nft", &["-f", rules.to_str().context("a strange path")?])?;
-        let newcomers = Newcomers::start(lab.clients(), 50, 2)?;
+        let newcomers = ConnectionGenerator::start(lab.clients(), 50, 2)?;
         sleep(Duration::from_millis(1500));
         let all = newcomers.stop()?;
         all.ensure_served("with loss")?;
-        ensure!(all.ensure_at_once("with loss").is_err(), "{all}");
+        ensure!(all.ensure_no_retransmissions("with loss").is_err(), "{all}");
         assert_eq!(all.retransmitted(phase), all.0.len(), "{phase:?}: {all}");
         if phase == Phase::Connect {
             // A SYN is retransmitted after one second.
@@ -292,7 +292,7 @@ fn detects_retransmission_in_each_connection_phase() -> Result<()> {
 fn detects_refused_connections() -> Result<()> {
     // Without a listener, the host's TCP stack refuses the connections.
     let lab = plain()?;
-    let newcomers = Newcomers::start(lab.clients(), 50, 3)?;
+    let newcomers = ConnectionGenerator::start(lab.clients(), 50, 3)?;
     sleep(Duration::from_secs(1));
     let all = newcomers.stop()?;
     ensure!(!all.0.is_empty() && all.failed() == all.0.len(), "{all}");
@@ -301,6 +301,6 @@ fn detects_refused_connections() -> Result<()> {
         all.0.iter().all(|one| one.failure.as_ref().is_some_and(|failure| failure.phase == Phase::Connect))
     );
     // Opening long-lived connections fails too.
-    assert!(Crowd::open_with(lab.clients(), load(4)).is_err());
+    assert!(ConnectionPool::open_with(lab.clients(), load(4)).is_err());
     Ok(())
 }

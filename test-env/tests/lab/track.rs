@@ -7,9 +7,9 @@ use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use onemac_test_env::machine::undisturbed;
-use onemac_test_env::tcp::{Crowd, Load};
-use onemac_test_env::{Host, Lab, Plan, Server, addr, ask_udp, client_v4, fetch_tcp, owned_slices};
+use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::tcp::{ConnectionPool, Load};
+use onemac_test_env::{Host, Lab, Plan, Server, addr, client_v4, fetch_tcp, owned_slices, query_udp};
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 
@@ -19,7 +19,7 @@ const INSIDE: u16 = 5353;
 
 fn start(services: &str) -> Result<Lab> {
     let mut plan = Plan::hosts(2);
-    plan.definition.more = format!("services:\n{services}");
+    plan.config.more = format!("services:\n{services}");
     let lab = Lab::build(&plan)?;
     lab.start_agents()?;
     lab.wait_settled()?;
@@ -36,7 +36,7 @@ fn conntrack_number(host: &Host, what: &str) -> Result<u64> {
 }
 
 /// Sends a datagram to the VIP and returns the server's reply, which must come from the port that was queried.
-fn ask(lab: &Lab, client: IpAddr) -> Result<String> {
+fn query(lab: &Lab, client: IpAddr) -> Result<String> {
     lab.clients().within(|| {
         let socket = UdpSocket::bind((client, 0))?;
         // A connected socket ignores replies from any other address or port.
@@ -69,7 +69,7 @@ fn udp_nat_works_for_tracked_service() -> Result<()> {
     let mut answers = Vec::new();
     for client in clients {
         lab.wait_until("an answer", PATIENCE, || {
-            answers.push(ask(&lab, client)?);
+            answers.push(query(&lab, client)?);
             Ok(true)
         })?;
     }
@@ -126,16 +126,16 @@ struct Filler<'a> {
 
 impl<'a> Filler<'a> {
     /// The largest table that the test will fill. A larger one would use too many resources.
-    const MOST: u64 = 1_000_000;
+    const MAX_ENTRIES: u64 = 1_000_000;
 
     fn new(host: &'a Host) -> Result<Self> {
         // The first request loads conntrack.
         host.netns().run("conntrack", &["-C"])?;
         let max = conntrack_number(host, "max")?;
         ensure!(
-            (1..=Self::MOST).contains(&max),
+            (1..=Self::MAX_ENTRIES).contains(&max),
             "net.netfilter.nf_conntrack_max of this machine is {max}: this test fills a table of 1 to {} entries",
-            Self::MOST
+            Self::MAX_ENTRIES
         );
         Ok(Self { host, max, next: 0 })
     }
@@ -196,7 +196,7 @@ fn table_warning(host: &Host) -> Result<Option<Value>> {
 }
 
 /// Returns the values that a full table must not change.
-fn standing(lab: &Lab) -> Result<Vec<(u64, Value, u64)>> {
+fn cluster_state(lab: &Lab) -> Result<Vec<(u64, Value, u64)>> {
     lab.hosts()
         .iter()
         .map(|host| {
@@ -214,14 +214,14 @@ fn standing(lab: &Lab) -> Result<Vec<(u64, Value, u64)>> {
 #[test]
 #[ignore = "needs root"]
 fn full_conntrack_table_blocks_only_new_connections() -> Result<()> {
-    undisturbed(with_a_full_table)
+    retry_on_disturbance(with_a_full_table)
 }
 
 fn with_a_full_table() -> Result<()> {
     const PORT: u16 = 7;
     let mut plan = Plan::hosts(2);
     // Filling and flushing the table keeps a CPU busy, which must not make a lease expire.
-    plan.definition.lease = Some("3s".into());
+    plan.config.lease = Some("3s".into());
     let lab = Lab::build(&plan)?;
     let (full, other) = (lab.host(1), lab.host(2));
     let mut filler = Filler::new(full)?;
@@ -246,7 +246,7 @@ fn with_a_full_table() -> Result<()> {
     let _servers: Vec<Server> = lab.hosts().iter().map(|h| h.start_server(PORT)).collect::<Result<_>>()?;
     let vip = SocketAddr::from((addr::VIP4, PORT));
     let ask_all = || -> Result<Vec<(IpAddr, String)>> {
-        let ask = |client| Ok((client, ask_udp(lab.clients(), client, vip, 100, PATIENCE)?.0));
+        let ask = |client| Ok((client, query_udp(lab.clients(), client, vip, 100, PATIENCE)?.0));
         client_v4(40).into_iter().map(ask).collect()
     };
     let connects = |client, patience| fetch_tcp(lab.clients(), client, vip, 1000, patience);
@@ -259,10 +259,11 @@ fn with_a_full_table() -> Result<()> {
 
     filler.flush()?;
     lab.wait_until("the warning to go", PATIENCE, || Ok(table_warning(full)?.is_none()))?;
-    lab.start_echoes()?;
-    let crowd = Crowd::open_with(lab.clients(), Load { addresses: 40, ..Load::of(80) })?;
+    lab.start_echo_servers()?;
+    let crowd =
+        ConnectionPool::open_with(lab.clients(), Load { addresses: 40, ..Load::with_connections(80) })?;
     ensure!(crowd.report().by_host.contains_key(&1), "{}", crowd.report());
-    let before = standing(&lab)?;
+    let before = cluster_state(&lab)?;
 
     let max = filler.max;
     filler.when_full(|| {
@@ -300,7 +301,7 @@ fn with_a_full_table() -> Result<()> {
         ensure!(names == answered, "datagrams have gone elsewhere: {names:?}, not {answered:?}");
         crowd.wait_unbroken("with a full table", PATIENCE).map(drop)
     })?;
-    let now = standing(&lab)?;
+    let now = cluster_state(&lab)?;
     onemac_test_env::ensure_on_time!(
         now == before,
         "{now:?}, not {before:?}; h1: {}\nh2: {}",
@@ -326,7 +327,7 @@ fn with_a_full_table() -> Result<()> {
         connects(*client, PATIENCE)?;
     }
     crowd.wait_unbroken("with room again", PATIENCE)?;
-    let now: Vec<_> = standing(&lab)?.into_iter().map(|(life, _, owned)| (life, owned)).collect();
+    let now: Vec<_> = cluster_state(&lab)?.into_iter().map(|(life, _, owned)| (life, owned)).collect();
     onemac_test_env::ensure_on_time!(now == before, "{now:?}, not {before:?}");
     Ok(())
 }
@@ -433,14 +434,14 @@ impl Session {
         socket.set_read_timeout(Some(Duration::from_millis(500)))?;
         let mut session = Session { client, socket, host: String::new() };
         lab.wait_until("an answer", PATIENCE, || {
-            session.host = session.ask()?;
+            session.host = session.query()?;
             Ok(true)
         })?;
         Ok(session)
     }
 
     /// Sends a datagram and returns the name of the host that replies.
-    fn ask(&self) -> Result<String> {
+    fn query(&self) -> Result<String> {
         self.socket.send(b"question")?;
         let mut buffer = [0; 64];
         let length =
@@ -452,7 +453,7 @@ impl Session {
     /// Fails if a different or additional host replies.
     fn ensure_stays(&self, lab: &Lab) -> Result<()> {
         lab.wait_until("an answer", PATIENCE, || {
-            let host = self.ask()?;
+            let host = self.query()?;
             ensure!(host == self.host, "{}: {host} answers, not {}", self.client, self.host);
             Ok(true)
         })

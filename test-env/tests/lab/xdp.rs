@@ -18,9 +18,9 @@ fn dropped(host: &Host) -> Result<u64> {
     host.status()?["xdp_dropped"].as_u64().context("no count of dropped packets")
 }
 
-fn serves_by(mode: &str) -> Result<()> {
+fn check_xdp_mode(mode: &str) -> Result<()> {
     let mut plan = Plan::hosts(3);
-    plan.definition.more = format!("xdp: {mode}\n");
+    plan.config.more = format!("xdp: {mode}\n");
     let lab = Lab::start(&plan)?;
     for host in lab.hosts() {
         let status = host.status()?;
@@ -33,8 +33,8 @@ fn serves_by(mode: &str) -> Result<()> {
         );
     }
     let prober = Prober::new(lab.clients(), 100, 100);
-    prober.udp()?.ensure_once("UDP")?;
-    prober.tcp()?.ensure_once("TCP")?;
+    prober.udp()?.ensure_answered_once("UDP")?;
+    prober.tcp()?.ensure_answered_once("TCP")?;
     for host in lab.hosts() {
         // Two thirds of the packets from the 400 client flows belong to other hosts.
         ensure!(dropped(host)? > 200, "{} has dropped only {}", host.name(), dropped(host)?);
@@ -45,7 +45,7 @@ fn serves_by(mode: &str) -> Result<()> {
     let done = lab.host(2).onemac(&["drain"])?;
     ensure!(done.code == 0, "{done:?}");
     lab.wait_settled()?;
-    prober.udp()?.ensure_once("UDP without h2")?;
+    prober.udp()?.ensure_answered_once("UDP without h2")?;
 
     // The XDP program outlives its agent, and the next agent replaces it.
     let first = program(h1)?;
@@ -56,7 +56,7 @@ fn serves_by(mode: &str) -> Result<()> {
         Ok(program(h1)?.is_some_and(|now| Some(now) != first))
     })?;
     lab.wait_settled()?;
-    prober.udp()?.ensure_once("UDP after a restart")?;
+    prober.udp()?.ensure_answered_once("UDP after a restart")?;
 
     ensure!(h1.stop_agent()?.success(), "{}", h1.agent_log(20));
     ensure!(program(h1)?.is_none(), "the program stayed");
@@ -70,11 +70,11 @@ fn serves_by(mode: &str) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn serves_with_native_xdp() -> Result<()> {
-    serves_by("native")
+    check_xdp_mode("native")
 }
 
 #[test]
 #[ignore = "needs root"]
 fn serves_with_generic_xdp() -> Result<()> {
-    serves_by("generic")
+    check_xdp_mode("generic")
 }

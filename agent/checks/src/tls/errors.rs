@@ -9,7 +9,7 @@ use openssl::ssl::{self, SslRef};
 use openssl::x509::{GeneralNameRef, X509Ref};
 use openssl_sys as sys;
 
-use crate::failure::{io_text, shown};
+use crate::failure::{excerpt, io_text};
 
 /// OpenSSL reports an alert from the peer as this reason code plus the alert's number (`SSL_AD_REASON_OFFSET`).
 const ALERT_OFFSET: i32 = 1000;
@@ -33,7 +33,7 @@ pub(super) fn certificate(ssl: &SslRef, name: &str) -> Option<String> {
             let fix = if name.parse::<IpAddr>().is_ok() { "; set `host` to a name in the certificate" } else { "" };
             match leaf.map(names).unwrap_or_default() {
                 names if names.is_empty() => format!("the certificate is not valid for {name}{fix}"),
-                names => format!("the certificate is for {}, not {name}{fix}", shown(names.join(", ").as_bytes())),
+                names => format!("the certificate is for {}, not {name}{fix}", excerpt(names.join(", ").as_bytes())),
             }
         }
         sys::X509_V_ERR_CERT_HAS_EXPIRED => match leaf.and_then(days_since_expiry) {

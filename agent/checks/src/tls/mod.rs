@@ -15,8 +15,8 @@ use std::pin::Pin;
 use onemac_config::TlsOptions;
 use tokio_openssl::SslStream;
 
-use crate::bounded::Bounded;
-use crate::clock::Clock;
+use crate::bounded::BoundedStream;
+use crate::clock::Deadline;
 use stream::TlsStream;
 
 /// The ALPN list of an `https` check, in wire format.
@@ -24,12 +24,12 @@ pub(crate) const HTTP_1_1: &[u8] = b"\x08http/1.1";
 
 /// Performs a full handshake and, unless the options say otherwise, verifies the server's certificate.
 pub(crate) async fn handshake(
-    stream: Bounded,
+    stream: BoundedStream,
     address: IpAddr,
     options: &TlsOptions,
     base: &Path,
     alpn: Option<&[u8]>,
-    clock: Clock,
+    clock: Deadline,
 ) -> Result<TlsStream, String> {
     let name = options.name.clone().unwrap_or_else(|| address.to_string());
     let ssl = session::new(options, &name, base, alpn)?;

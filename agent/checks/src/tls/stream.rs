@@ -12,22 +12,22 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio_openssl::SslStream;
 
 use super::errors;
-use crate::bounded::Bounded;
-use crate::clock::Clock;
+use crate::bounded::BoundedStream;
+use crate::clock::Deadline;
 
 #[derive(Debug)]
 pub(crate) struct TlsStream {
-    inner: SslStream<Bounded>,
+    inner: SslStream<BoundedStream>,
     has_client_cert: bool,
 }
 
 impl TlsStream {
-    pub(super) fn new(inner: SslStream<Bounded>, has_client_cert: bool) -> Self {
+    pub(super) fn new(inner: SslStream<BoundedStream>, has_client_cert: bool) -> Self {
         TlsStream { inner, has_client_cert }
     }
 
     /// Closes a connection on which nothing was sent. Fails if the server then rejects the client certificate.
-    pub(crate) async fn close(mut self, clock: Clock) -> Result<(), String> {
+    pub(crate) async fn close(mut self, clock: Deadline) -> Result<(), String> {
         let is_undecided = self.has_client_cert && self.inner.ssl().version2() == Some(SslVersion::TLS1_3);
         // It is not a failure if the server has already closed its end.
         let _ = clock.step("no TLS shutdown", self.inner.shutdown()).await;

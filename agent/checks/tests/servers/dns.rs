@@ -4,12 +4,12 @@ use std::time::Duration;
 use hickory_proto::op::{Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, NS, SOA};
 use hickory_proto::rr::{Name, RData, Record};
-use onemac_checks::{Target, try_once};
+use onemac_checks::{Target, check_once};
 use onemac_config::{CheckKind, Protocol, Rcode, RecordType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
-use super::support::{HERE, LONG, SHORT, serve};
+use super::support::{LOCALHOST, LONG, SHORT, serve};
 
 const ADDRESS: A = A::new(192, 0, 2, 7);
 
@@ -20,8 +20,8 @@ fn check(answer: Option<&str>) -> CheckKind {
 
 fn target(port: u16, protocols: &[Protocol], timeout: Duration) -> Target {
     Target {
-        addresses: vec![HERE],
-        elsewhere: false,
+        addresses: vec![LOCALHOST],
+        remote: false,
         port,
         protocols: protocols.to_vec(),
         timeout,
@@ -41,12 +41,12 @@ fn answer(question: &Message, address: A) -> Message {
 /// Returns the messages that a server sends in response to a query, in order.
 type Answers = fn(&Message) -> Vec<Vec<u8>>;
 
-fn right(question: &Message) -> Vec<Vec<u8>> {
+fn valid_response(question: &Message) -> Vec<Vec<u8>> {
     vec![answer(question, ADDRESS).to_vec().unwrap()]
 }
 
 async fn serve_udp(port: u16, answers: Answers) -> u16 {
-    let socket = UdpSocket::bind((HERE, port)).await.unwrap();
+    let socket = UdpSocket::bind((LOCALHOST, port)).await.unwrap();
     let port = socket.local_addr().unwrap().port();
     tokio::spawn(async move {
         let mut buffer = [0; 512];
@@ -69,16 +69,16 @@ async fn serve_tcp(answers: Answers) -> u16 {
                 let _ = stream.write_all(&[&length[..], &answer].concat()).await;
             }
         }
-        super::support::listen_on(stream).await;
+        super::support::read_until_closed(stream).await;
     })
     .await
 }
 
 /// Runs the check against a server that sends these responses, and asserts that the result is the same over UDP and
 /// TCP. Returns the failure message, or an empty string on success.
-async fn said(check: &CheckKind, answers: Answers, timeout: Duration) -> String {
-    let udp = try_once(check, &target(serve_udp(0, answers).await, &[Protocol::Udp], timeout)).await;
-    let tcp = try_once(check, &target(serve_tcp(answers).await, &[Protocol::Tcp], timeout)).await;
+async fn failure_message(check: &CheckKind, answers: Answers, timeout: Duration) -> String {
+    let udp = check_once(check, &target(serve_udp(0, answers).await, &[Protocol::Udp], timeout)).await;
+    let tcp = check_once(check, &target(serve_tcp(answers).await, &[Protocol::Tcp], timeout)).await;
     let [udp, tcp] = [(udp, "/udp: "), (tcp, "/tcp: ")].map(|(result, protocol)| {
         let said = result.err().map(|failure| failure.to_string()).unwrap_or_default();
         said.split_once(protocol).map(|(_, why)| why.to_owned()).unwrap_or(said)
@@ -89,21 +89,24 @@ async fn said(check: &CheckKind, answers: Answers, timeout: Duration) -> String 
 
 #[tokio::test]
 async fn expected_response_is_healthy() {
-    assert_eq!(said(&check(None), right, LONG).await, "");
-    assert_eq!(said(&check(Some("192.0.2.7")), right, LONG).await, "");
+    assert_eq!(failure_message(&check(None), valid_response, LONG).await, "");
+    assert_eq!(failure_message(&check(Some("192.0.2.7")), valid_response, LONG).await, "");
 }
 
 #[tokio::test]
 async fn reports_unexpected_answer() {
-    assert_eq!(said(&check(Some("192.0.2.8")), right, LONG).await, "returned 192.0.2.7 instead of 192.0.2.8");
+    assert_eq!(
+        failure_message(&check(Some("192.0.2.8")), valid_response, LONG).await,
+        "returned 192.0.2.7 instead of 192.0.2.8"
+    );
     let empty = |question: &Message| {
         let mut empty = answer(question, ADDRESS);
         empty.answers.clear();
         vec![empty.to_vec().unwrap()]
     };
-    assert_eq!(said(&check(None), empty, LONG).await, "");
+    assert_eq!(failure_message(&check(None), empty, LONG).await, "");
     assert_eq!(
-        said(&check(Some("192.0.2.7")), empty, LONG).await,
+        failure_message(&check(Some("192.0.2.7")), empty, LONG).await,
         "returned no A record, expected 192.0.2.7"
     );
 }
@@ -115,19 +118,19 @@ async fn reports_unexpected_response_code() {
             Message::error_msg(question.metadata.id, OpCode::Query, ResponseCode::ServFail).to_vec().unwrap(),
         ]
     };
-    assert_eq!(said(&check(None), failing, LONG).await, "returned SERVFAIL instead of NOERROR");
+    assert_eq!(failure_message(&check(None), failing, LONG).await, "returned SERVFAIL instead of NOERROR");
     let wanted = CheckKind::Dns {
         query: "example.org".to_owned(),
         record: RecordType::Soa,
         rcode: Rcode::ServFail,
         answer: None,
     };
-    assert_eq!(said(&wanted, failing, LONG).await, "");
+    assert_eq!(failure_message(&wanted, failing, LONG).await, "");
 }
 
 /// Returns messages that do not match the query: one with a different ID, one with a different name, a query, and
 /// garbage.
-fn strangers(question: &Message) -> Vec<Vec<u8>> {
+fn unrelated_messages(question: &Message) -> Vec<Vec<u8>> {
     let mut other_id = answer(question, ADDRESS);
     other_id.metadata.id ^= 1;
     let mut other_name = answer(question, ADDRESS);
@@ -139,18 +142,23 @@ fn strangers(question: &Message) -> Vec<Vec<u8>> {
 #[tokio::test]
 async fn ignores_unrelated_messages() {
     assert_eq!(
-        said(&check(None), |question| [strangers(question), right(question)].concat(), LONG).await,
+        failure_message(
+            &check(None),
+            |question| [unrelated_messages(question), valid_response(question)].concat(),
+            LONG
+        )
+        .await,
         ""
     );
-    let target = target(serve_tcp(strangers).await, &[Protocol::Tcp], SHORT);
-    let said_so = try_once(&check(None), &target).await.unwrap_err().to_string();
+    let target = target(serve_tcp(unrelated_messages).await, &[Protocol::Tcp], SHORT);
+    let said_so = check_once(&check(None), &target).await.unwrap_err().to_string();
     assert!(
         said_so.ends_with("no response within 300 ms, only 4 messages that do not match the query"),
         "{said_so}"
     );
-    let many = |question: &Message| (0..100).flat_map(|_| strangers(question)).collect();
+    let many = |question: &Message| (0..100).flat_map(|_| unrelated_messages(question)).collect();
     assert_eq!(
-        said(&check(None), many, LONG).await,
+        failure_message(&check(None), many, LONG).await,
         "no response, only 101 messages that do not match the query"
     );
 }
@@ -164,39 +172,39 @@ async fn truncated_response_is_healthy() {
         truncated.metadata.authoritative = false;
         vec![truncated.to_vec().unwrap()]
     };
-    assert_eq!(said(&check(Some("192.0.2.9")), truncated, LONG).await, "");
+    assert_eq!(failure_message(&check(Some("192.0.2.9")), truncated, LONG).await, "");
 }
 
 #[tokio::test]
 async fn tcp_only_server_is_unhealthy_for_udp_service() {
-    let port = serve_tcp(right).await;
+    let port = serve_tcp(valid_response).await;
     let both = target(port, &[Protocol::Tcp, Protocol::Udp], LONG);
-    let said = try_once(&check(None), &both).await.unwrap_err().to_string();
+    let said = check_once(&check(None), &both).await.unwrap_err().to_string();
     assert_eq!(said, format!("127.0.0.1:{port}/udp: connection refused"));
-    let silent = UdpSocket::bind((HERE, port)).await.unwrap();
+    let silent = UdpSocket::bind((LOCALHOST, port)).await.unwrap();
     let said =
-        try_once(&check(None), &Target { timeout: SHORT, ..both.clone() }).await.unwrap_err().to_string();
+        check_once(&check(None), &Target { timeout: SHORT, ..both.clone() }).await.unwrap_err().to_string();
     assert_eq!(said, format!("127.0.0.1:{port}/udp: no response within 300 ms"));
     drop(silent);
-    serve_udp(port, right).await;
-    assert_eq!(try_once(&check(None), &both).await, Ok(()));
+    serve_udp(port, valid_response).await;
+    assert_eq!(check_once(&check(None), &both).await, Ok(()));
 }
 
 #[tokio::test]
 async fn retransmits_lost_query() {
-    let socket = UdpSocket::bind((HERE, 0)).await.unwrap();
+    let socket = UdpSocket::bind((LOCALHOST, 0)).await.unwrap();
     let target = target(socket.local_addr().unwrap().port(), &[Protocol::Udp], Duration::from_secs(10));
     let server = async {
         let mut buffer = [0; 512];
         socket.recv_from(&mut buffer).await.unwrap();
         let (length, from) = socket.recv_from(&mut buffer).await.unwrap();
         let question = Message::from_vec(&buffer[..length]).unwrap();
-        socket.send_to(&right(&question)[0], from).await.unwrap();
+        socket.send_to(&valid_response(&question)[0], from).await.unwrap();
         std::future::pending().await
     };
     let check = check(None);
     let result = tokio::select! {
-        result = try_once(&check, &target) => result,
+        result = check_once(&check, &target) => result,
         () = server => unreachable!("the server goes on"),
     };
     assert_eq!(result, Ok(()));
@@ -205,14 +213,14 @@ async fn retransmits_lost_query() {
 /// A late response to one attempt must not count for the next one.
 #[tokio::test]
 async fn late_response_does_not_satisfy_next_attempt() {
-    let socket = UdpSocket::bind((HERE, 0)).await.unwrap();
+    let socket = UdpSocket::bind((LOCALHOST, 0)).await.unwrap();
     let target = target(socket.local_addr().unwrap().port(), &[Protocol::Udp], SHORT);
     let mut buffer = [0; 512];
     let mut late = None;
     for _ in 0..3 {
-        assert!(try_once(&check(None), &target).await.is_err());
+        assert!(check_once(&check(None), &target).await.is_err());
         while let Ok((length, from)) = socket.try_recv_from(&mut buffer) {
-            late = Some((right(&Message::from_vec(&buffer[..length]).unwrap()), from));
+            late = Some((valid_response(&Message::from_vec(&buffer[..length]).unwrap()), from));
         }
         let (answer, from) = late.take().unwrap();
         let _ = socket.send_to(&answer[0], from).await;
@@ -238,10 +246,10 @@ fn no_answers<const RECURSIVE: bool, const HAS_NS: bool, const HAS_SOA: bool>(
 #[tokio::test]
 async fn referral_is_unhealthy() {
     for referral in [no_answers::<false, true, false> as Answers, no_answers::<true, true, false>] {
-        let said = said(&check(None), referral, LONG).await.to_ascii_lowercase();
+        let said = failure_message(&check(None), referral, LONG).await.to_ascii_lowercase();
         assert!(said.starts_with("referral to example.org. instead of an answer"), "{said}");
     }
-    let said = said(&check(None), no_answers::<false, false, false>, LONG).await;
+    let said = failure_message(&check(None), no_answers::<false, false, false>, LONG).await;
     assert!(said.starts_with("empty, non-authoritative response"), "{said}");
 }
 
@@ -253,6 +261,6 @@ async fn nodata_from_a_resolver_is_healthy() {
         no_answers::<true, false, true>,
         no_answers::<true, false, false>,
     ] {
-        assert_eq!(said(&check(None), nodata, LONG).await, "");
+        assert_eq!(failure_message(&check(None), nodata, LONG).await, "");
     }
 }

@@ -2,7 +2,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use onemac_checks::{Target, Trier, try_once};
+use onemac_checks::{Checker, Target, check_once};
 use onemac_config::CheckKind;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tokio::time::{sleep, timeout};
@@ -15,12 +15,12 @@ fn exec(script: &str, user: Option<&str>) -> CheckKind {
 }
 
 fn target(timeout: Duration) -> Target {
-    Target { addresses: vec![], elsewhere: false, port: 0, protocols: vec![], timeout, base: PathBuf::new() }
+    Target { addresses: vec![], remote: false, port: 0, protocols: vec![], timeout, base: PathBuf::new() }
 }
 
 /// Runs this script as a check and returns the failure message, or an empty string on success.
-async fn said(script: &str, timeout: Duration) -> String {
-    let result = try_once(&exec(script, None), &target(timeout)).await;
+async fn failure_message(script: &str, timeout: Duration) -> String {
+    let result = check_once(&exec(script, None), &target(timeout)).await;
     result.err().map(|failure| failure.to_string()).unwrap_or_default()
 }
 
@@ -30,7 +30,7 @@ fn last_number(said: &str) -> i32 {
 }
 
 /// Waits until this process has exited. It may remain as a zombie.
-async fn wait_for_the_end_of(process: i32) {
+async fn wait_for_exit(process: i32) {
     let gone = async {
         while std::fs::read_to_string(format!("/proc/{process}/stat"))
             .is_ok_and(|stat| !stat.contains(") Z "))
@@ -43,11 +43,15 @@ async fn wait_for_the_end_of(process: i32) {
 
 #[tokio::test]
 async fn reports_exit_status_and_end_of_output() {
-    assert_eq!(said("echo all is well", LONG).await, "");
-    assert_eq!(said("exit 3", LONG).await, "exited with status 3");
-    assert_eq!(said("echo out; echo error >&2; exit 2", LONG).await, "exited with status 2: out error");
-    assert_eq!(said("kill -9 $$", LONG).await, "was killed by signal 9");
-    let long = said("i=0; while [ $i -lt 300 ]; do i=$((i+1)); echo line $i; done; exit 1", LONG).await;
+    assert_eq!(failure_message("echo all is well", LONG).await, "");
+    assert_eq!(failure_message("exit 3", LONG).await, "exited with status 3");
+    assert_eq!(
+        failure_message("echo out; echo error >&2; exit 2", LONG).await,
+        "exited with status 2: out error"
+    );
+    assert_eq!(failure_message("kill -9 $$", LONG).await, "was killed by signal 9");
+    let long =
+        failure_message("i=0; while [ $i -lt 300 ]; do i=$((i+1)); echo line $i; done; exit 1", LONG).await;
     assert!(long.starts_with("exited with status 1: ") && long.ends_with("line 299 line 300"), "{long}");
     assert!(long.len() < 230, "{long}");
 }
@@ -56,77 +60,77 @@ async fn reports_exit_status_and_end_of_output() {
 async fn passes_real_server_address_in_environment() {
     let script = "test \"$SERVER_ADDRESS $SERVER_PORT\" = '192.0.2.21 25'";
     let server =
-        Target { addresses: vec!["192.0.2.21".parse().unwrap()], elsewhere: true, port: 25, ..target(LONG) };
-    assert_eq!(try_once(&exec(script, None), &server).await, Ok(()));
-    assert!(try_once(&exec(script, None), &target(LONG)).await.is_err());
+        Target { addresses: vec!["192.0.2.21".parse().unwrap()], remote: true, port: 25, ..target(LONG) };
+    assert_eq!(check_once(&exec(script, None), &server).await, Ok(()));
+    assert!(check_once(&exec(script, None), &target(LONG)).await.is_err());
 }
 
 #[tokio::test]
 async fn reports_missing_command() {
     let check = CheckKind::Exec { command: vec!["/nonexistent/check".to_owned()], user: None };
-    let said = try_once(&check, &target(LONG)).await.unwrap_err().to_string();
+    let said = check_once(&check, &target(LONG)).await.unwrap_err().to_string();
     assert!(said.contains("/nonexistent/check") && said.contains("No such file"), "{said}");
 }
 
 #[tokio::test]
 async fn reports_unknown_user() {
     let check = exec("true", Some("no-such-user"));
-    let said = try_once(&check, &target(LONG)).await.unwrap_err().to_string();
+    let said = check_once(&check, &target(LONG)).await.unwrap_err().to_string();
     assert!(said.starts_with("user no-such-user does not exist in /etc/passwd"), "{said}");
 }
 
 #[tokio::test]
 async fn runs_unprivileged_with_minimal_environment_and_no_inherited_files() {
-    let who = said("id -un; exit 1", LONG).await;
-    let rights = said("grep -e NoNewPrivs -e CapEff /proc/self/status; exit 1", LONG).await;
+    let who = failure_message("id -un; exit 1", LONG).await;
+    let rights = failure_message("grep -e NoNewPrivs -e CapEff /proc/self/status; exit 1", LONG).await;
     if geteuid().is_root() {
         assert_eq!(who, "exited with status 1: nobody");
         assert_eq!(rights, "exited with status 1: CapEff: 0000000000000000 NoNewPrivs: 1");
-        let root = try_once(&exec("id -un; exit 1", Some("root")), &target(LONG)).await;
+        let root = check_once(&exec("id -un; exit 1", Some("root")), &target(LONG)).await;
         assert_eq!(root.unwrap_err().to_string(), "exited with status 1: root");
     } else {
         assert_ne!(who, "exited with status 1: root");
     }
-    let environment = said("tr '\\0' ' ' </proc/self/environ; exit 1", LONG).await;
+    let environment = failure_message("tr '\\0' ' ' </proc/self/environ; exit 1", LONG).await;
     let words = environment.strip_prefix("exited with status 1: ").unwrap().split(' ');
     let mut names: Vec<_> = words.map(|word| word.split('=').next().unwrap()).collect();
     names.sort_unstable();
     assert_eq!(names, ["LC_ALL", "PATH"]);
     assert_eq!(
-        said("readlink /proc/self/fd/0; pwd; exit 1", LONG).await,
+        failure_message("readlink /proc/self/fd/0; pwd; exit 1", LONG).await,
         "exited with status 1: /dev/null /"
     );
     // Open a file without close-on-exec, as C libraries do.
     let _unmarked = nix::unistd::dup(std::fs::File::open("/dev/null").unwrap()).unwrap();
     // The fourth descriptor is the directory that ls reads.
-    assert_eq!(said("ls /proc/self/fd; exit 1", LONG).await, "exited with status 1: 0 1 2 3");
+    assert_eq!(failure_message("ls /proc/self/fd; exit 1", LONG).await, "exited with status 1: 0 1 2 3");
 }
 
 #[tokio::test]
 async fn kills_hung_command_on_timeout() {
-    let hung = said("echo $$; exec sleep 1000", SHORT).await;
+    let hung = failure_message("echo $$; exec sleep 1000", SHORT).await;
     assert!(hung.starts_with("did not finish within 300 ms: "), "{hung}");
-    wait_for_the_end_of(last_number(&hung)).await;
+    wait_for_exit(last_number(&hung)).await;
 }
 
 #[tokio::test]
 async fn kills_command_that_ignores_signals() {
-    let stubborn = said("trap '' TERM INT HUP; echo $$; while :; do sleep 1; done", SHORT).await;
+    let stubborn = failure_message("trap '' TERM INT HUP; echo $$; while :; do sleep 1; done", SHORT).await;
     assert!(stubborn.starts_with("did not finish within 300 ms: "), "{stubborn}");
-    wait_for_the_end_of(last_number(&stubborn)).await;
+    wait_for_exit(last_number(&stubborn)).await;
 }
 
 #[tokio::test]
 async fn kills_children_when_command_exits() {
-    let forked = said("sleep 1000 & echo $!; exit 1", LONG).await;
+    let forked = failure_message("sleep 1000 & echo $!; exit 1", LONG).await;
     assert!(forked.starts_with("exited with status 1: "), "{forked}");
-    wait_for_the_end_of(last_number(&forked)).await;
-    assert_eq!(said("sleep 1000 & exit 0", LONG).await, "");
+    wait_for_exit(last_number(&forked)).await;
+    assert_eq!(failure_message("sleep 1000 & exit 0", LONG).await, "");
 }
 
 #[tokio::test]
 async fn does_not_wait_for_detached_child_holding_output() {
-    let left = said("setsid sleep 1000 & echo $!; sleep 0.2; exit 1", LONG).await;
+    let left = failure_message("setsid sleep 1000 & echo $!; sleep 0.2; exit 1", LONG).await;
     assert!(left.starts_with("exited with status 1: "), "{left}");
     let left = last_number(&left);
     assert!(Path::new(&format!("/proc/{left}")).exists(), "it was not asked to end");
@@ -135,20 +139,20 @@ async fn does_not_wait_for_detached_child_holding_output() {
 
 #[tokio::test]
 async fn kills_command_with_excessive_output() {
-    let full = said("echo $$; exec yes", LONG).await;
+    let full = failure_message("echo $$; exec yes", LONG).await;
     assert!(full.starts_with("wrote more than 1024 KiB: y y y"), "{full}");
 }
 
 /// All processes of a fork bomb belong to the same group, which is killed as a whole.
 #[tokio::test]
 async fn kills_all_children_on_timeout() {
-    let many = said(
+    let many = failure_message(
         "i=0; while [ $i -lt 100 ]; do i=$((i+1)); sleep 1000 & done; echo $!; wait",
         Duration::from_secs(5),
     );
     let many = many.await;
     assert!(many.starts_with("did not finish within 5 s: "), "{many}");
-    wait_for_the_end_of(last_number(&many)).await;
+    wait_for_exit(last_number(&many)).await;
 }
 
 /// Returns an argument for `sleep` that no other test uses, with this process's ID as the fractional part of the
@@ -175,7 +179,7 @@ async fn dropping_attempt_kills_command() {
     let mut running = None;
     {
         let target = target(LONG);
-        let mut attempt = std::pin::pin!(try_once(&check, &target));
+        let mut attempt = std::pin::pin!(check_once(&check, &target));
         while running.is_none() {
             tokio::select! {
                 result = &mut attempt => panic!("{result:?}"),
@@ -183,7 +187,7 @@ async fn dropping_attempt_kills_command() {
             }
         }
     }
-    wait_for_the_end_of(running.unwrap()).await;
+    wait_for_exit(running.unwrap()).await;
 }
 
 /// The same happens when the agent is killed.
@@ -193,7 +197,8 @@ async fn command_does_not_outlive_parent_thread() {
         let seconds = seconds(1002);
         let script = format!("exec sleep {seconds}");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let mut attempt = Box::pin(async { Trier::new(exec(&script, None), target(LONG)).try_once().await });
+        let mut attempt =
+            Box::pin(async { Checker::new(exec(&script, None), target(LONG)).check_once().await });
         let running = runtime.block_on(async {
             loop {
                 tokio::select! {
@@ -210,7 +215,7 @@ async fn command_does_not_outlive_parent_thread() {
         running
     });
     let running = tokio::task::spawn_blocking(|| started.join().unwrap()).await.unwrap();
-    wait_for_the_end_of(running).await;
+    wait_for_exit(running).await;
 }
 
 /// A fork would hold the allocator's locks and block threads with real-time priority.
@@ -229,7 +234,7 @@ async fn spawns_command_without_fork() {
     }
     // SAFETY: the declaration matches pthread_atfork(3), and `count` remains valid for the lifetime of the process.
     assert_eq!(unsafe { pthread_atfork(Some(count), None, None) }, 0);
-    assert_eq!(said("true", LONG).await, "");
+    assert_eq!(failure_message("true", LONG).await, "");
     assert_eq!(FORKS.load(Ordering::SeqCst), 0);
 }
 
@@ -237,7 +242,7 @@ async fn spawns_command_without_fork() {
 async fn denied_signal_suggests_running_as_root() {
     // Process 1 belongs to root, and signal 0 only tests the permission.
     for script in ["kill -0 1", "kill -0 1 2>/dev/null"] {
-        let said = said(script, LONG).await;
+        let said = failure_message(script, LONG).await;
         assert!(said.ends_with("; set `user: root` if it needs privileges)"), "{said}");
     }
 }

@@ -4,13 +4,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use onemac_checks::{Target, try_once};
+use onemac_checks::{Target, check_once};
 use onemac_config::{CheckKind, Protocol, Rcode, RecordType, TlsOptions};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use super::support::{LONG, SHORT, closed_port, failure, listen_on, serve, target};
+use super::support::{LONG, SHORT, closed_port, failure, read_until_closed, serve, target};
 
 fn tls() -> TlsOptions {
     TlsOptions { name: Some("www.example".to_owned()), verify: false, ..TlsOptions::default() }
@@ -30,7 +30,7 @@ fn http(tls: Option<TlsOptions>, body: Option<&str>) -> CheckKind {
 }
 
 /// Returns all check types that expect a response.
-fn talking() -> [CheckKind; 5] {
+fn checks_expecting_response() -> [CheckKind; 5] {
     let dns = CheckKind::Dns {
         query: "example.org".to_owned(),
         record: RecordType::A,
@@ -57,14 +57,14 @@ async fn repeat(mut stream: TcpStream, first: &str, then: &str) {
 
 #[tokio::test]
 async fn tcp_check_only_requires_a_connection() {
-    assert_eq!(failure(&CheckKind::Tcp, &target(serve(listen_on).await, LONG)).await, "");
+    assert_eq!(failure(&CheckKind::Tcp, &target(serve(read_until_closed).await, LONG)).await, "");
     assert_eq!(failure(&CheckKind::Tcp, &target(serve(|_| async {}).await, LONG)).await, "");
     assert_eq!(failure(&CheckKind::Tcp, &target(closed_port().await, LONG)).await, "connection refused");
 }
 
 #[tokio::test]
 async fn closed_port_fails_every_check_type() {
-    for check in talking() {
+    for check in checks_expecting_response() {
         assert_eq!(
             failure(&check, &target(closed_port().await, LONG)).await,
             "connection refused",
@@ -82,8 +82,8 @@ async fn fails_if_address_is_not_local() {
             protocols: vec![Protocol::Udp, Protocol::Tcp],
             ..target(53, LONG)
         };
-        for check in talking() {
-            let said = try_once(&check, &elsewhere).await.unwrap_err().to_string();
+        for check in checks_expecting_response() {
+            let said = check_once(&check, &elsewhere).await.unwrap_err().to_string();
             assert!(said.contains(": the address is not on this host"), "{check:?}: {said}");
         }
     }
@@ -91,8 +91,8 @@ async fn fails_if_address_is_not_local() {
 
 #[tokio::test]
 async fn silent_server_times_out() {
-    let port = serve(listen_on).await;
-    for check in talking() {
+    let port = serve(read_until_closed).await;
+    for check in checks_expecting_response() {
         let said = failure(&check, &target(port, SHORT)).await;
         assert!(said.starts_with("no ") && said.ends_with(" within 300 ms"), "{check:?}: {said}");
     }
@@ -102,7 +102,7 @@ async fn silent_server_times_out() {
 #[tokio::test]
 async fn server_that_never_accepts_times_out() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    for check in talking() {
+    for check in checks_expecting_response() {
         let said = failure(&check, &target(listener.local_addr().unwrap().port(), SHORT)).await;
         assert!(said.ends_with(" within 300 ms"), "{check:?}: {said}");
     }
@@ -111,7 +111,7 @@ async fn server_that_never_accepts_times_out() {
 #[tokio::test]
 async fn server_that_closes_immediately_is_unhealthy() {
     let port = serve(|_| async {}).await;
-    for check in talking() {
+    for check in checks_expecting_response() {
         let said = failure(&check, &target(port, LONG)).await;
         assert!(said.contains("connection closed") || said.contains("connection reset"), "{check:?}: {said}");
     }
@@ -120,7 +120,7 @@ async fn server_that_closes_immediately_is_unhealthy() {
 #[tokio::test]
 async fn garbage_response_fails_before_timeout() {
     let port = serve(|stream| repeat(stream, "", "\u{1}\u{7f}garb\u{e9}age\r\n")).await;
-    for check in talking() {
+    for check in checks_expecting_response() {
         let said = failure(&check, &target(port, LONG)).await;
         assert!(!said.is_empty() && !said.contains("within"), "{check:?}: {said}");
     }
@@ -168,7 +168,7 @@ async fn checks_first_64_kib_of_endless_body() {
 async fn stalled_body_times_out() {
     async fn stall(mut stream: TcpStream) {
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nbegun").await;
-        listen_on(stream).await;
+        read_until_closed(stream).await;
     }
     let said = failure(&http(None, None), &target(serve(stall).await, SHORT)).await;
     assert_eq!(said, "the response body did not finish within 300 ms");
@@ -186,22 +186,22 @@ async fn rejects_endless_smtp_reply() {
 
 #[tokio::test]
 async fn checks_all_addresses_and_reports_first_failure() {
-    let port = serve(listen_on).await;
+    let port = serve(read_until_closed).await;
     let listens_not = "127.0.0.2".parse().unwrap();
     let neither = "127.0.0.3".parse().unwrap();
-    let here = super::support::HERE;
+    let here = super::support::LOCALHOST;
     let target = |addresses| Target {
         addresses,
-        elsewhere: false,
+        remote: false,
         port,
         protocols: vec![Protocol::Tcp],
         timeout: LONG,
         base: PathBuf::new(),
     };
-    assert_eq!(try_once(&CheckKind::Tcp, &target(vec![here])).await, Ok(()));
+    assert_eq!(check_once(&CheckKind::Tcp, &target(vec![here])).await, Ok(()));
     let said =
-        try_once(&CheckKind::Tcp, &target(vec![here, listens_not, neither])).await.unwrap_err().to_string();
+        check_once(&CheckKind::Tcp, &target(vec![here, listens_not, neither])).await.unwrap_err().to_string();
     assert_eq!(said, format!("127.0.0.2:{port}/tcp: connection refused (1 more failed)"));
-    let said = try_once(&CheckKind::Tcp, &target(vec![])).await.unwrap_err().to_string();
+    let said = check_once(&CheckKind::Tcp, &target(vec![])).await.unwrap_err().to_string();
     assert_eq!(said, "there is no address to check");
 }

@@ -34,7 +34,7 @@ impl Check {
 }
 
 /// Reads a complete request, then responds with `head` and echoes the request as the body.
-async fn answer<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, head: &str) {
+async fn respond<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, head: &str) {
     let mut request = Vec::new();
     while !request.ends_with(b"\r\n\r\n") {
         let Ok(byte) = stream.read_u8().await else { return };
@@ -47,8 +47,8 @@ async fn answer<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, head: &str) {
 
 /// Runs the check against a server that responds with `head`. Returns the failure message, or an empty string on
 /// success.
-async fn said(check: &Check, head: &'static str) -> String {
-    let port = serve(move |stream| answer(stream, head)).await;
+async fn failure_message(check: &Check, head: &'static str) -> String {
+    let port = serve(move |stream| respond(stream, head)).await;
     failure(&check.kind(None), &target(port, LONG)).await
 }
 
@@ -56,40 +56,46 @@ const OK: &str = "HTTP/1.1 200 OK\r\nX-Ready: no\r\nX-Ready: yes";
 
 #[tokio::test]
 async fn accepts_2xx_and_3xx_by_default() {
-    assert_eq!(said(&check(), OK).await, "");
-    assert_eq!(said(&check(), "HTTP/1.1 301 Moved Permanently").await, "");
-    assert_eq!(said(&check(), "HTTP/1.0 204 No Content").await, "");
-    assert_eq!(said(&check(), "HTTP/1.1 404 Not Found").await, "returned 404 Not Found");
-    assert_eq!(said(&check(), "HTTP/1.1 503 Service Unavailable").await, "returned 503 Service Unavailable");
+    assert_eq!(failure_message(&check(), OK).await, "");
+    assert_eq!(failure_message(&check(), "HTTP/1.1 301 Moved Permanently").await, "");
+    assert_eq!(failure_message(&check(), "HTTP/1.0 204 No Content").await, "");
+    assert_eq!(failure_message(&check(), "HTTP/1.1 404 Not Found").await, "returned 404 Not Found");
+    assert_eq!(
+        failure_message(&check(), "HTTP/1.1 503 Service Unavailable").await,
+        "returned 503 Service Unavailable"
+    );
 }
 
 #[tokio::test]
 async fn requires_configured_status() {
     let check = Check { status: vec![404..=404], ..check() };
-    assert_eq!(said(&check, "HTTP/1.1 404 Not Found").await, "");
-    assert_eq!(said(&check, OK).await, "returned 200 OK instead of 404");
+    assert_eq!(failure_message(&check, "HTTP/1.1 404 Not Found").await, "");
+    assert_eq!(failure_message(&check, OK).await, "returned 200 OK instead of 404");
 }
 
 #[tokio::test]
 async fn requires_one_of_the_configured_statuses() {
     let check = Check { status: vec![200..=299, 401..=401], ..check() };
-    assert_eq!(said(&check, OK).await, "");
-    assert_eq!(said(&check, "HTTP/1.1 401 Unauthorized").await, "");
+    assert_eq!(failure_message(&check, OK).await, "");
+    assert_eq!(failure_message(&check, "HTTP/1.1 401 Unauthorized").await, "");
     let wrong = "returned 301 Moved Permanently, which is not listed in `status`";
-    assert_eq!(said(&check, "HTTP/1.1 301 Moved Permanently").await, wrong);
+    assert_eq!(failure_message(&check, "HTTP/1.1 301 Moved Permanently").await, wrong);
 }
 
 #[tokio::test]
 async fn requires_configured_header() {
     let wants = |name, value| Check { header: Some((name, value)), ..check() };
-    assert_eq!(said(&wants("x-ready", "yes"), OK).await, "");
-    assert_eq!(said(&wants("x-ready", "maybe"), OK).await, "header x-ready is “no” instead of “maybe”");
-    assert_eq!(said(&wants("x-other", "yes"), OK).await, "the response has no x-other header");
+    assert_eq!(failure_message(&wants("x-ready", "yes"), OK).await, "");
+    assert_eq!(
+        failure_message(&wants("x-ready", "maybe"), OK).await,
+        "header x-ready is “no” instead of “maybe”"
+    );
+    assert_eq!(failure_message(&wants("x-other", "yes"), OK).await, "the response has no x-other header");
 }
 
 #[tokio::test]
 async fn sends_expected_request_line_and_host_header() {
-    let port = serve(|stream| answer(stream, OK)).await;
+    let port = serve(|stream| respond(stream, OK)).await;
     let says = |check: Check| async move { failure(&check.kind(None), &target(port, LONG)).await };
     assert_eq!(says(Check { body: Some("GET /healthz?x=1 HTTP/1.1"), ..check() }).await, "");
     assert_eq!(
@@ -140,7 +146,7 @@ async fn finds_text_across_chunks_within_first_64_kib() {
             let _ = stream.write_all(format!("1\r\n{letter}\r\n").as_bytes()).await;
         }
         let _ = stream.write_all(b"0\r\n\r\n").await;
-        super::support::listen_on(stream).await;
+        super::support::read_until_closed(stream).await;
     }
     let kind = Check { body: Some("hello"), ..check() }.kind(None);
     let port = serve(|stream| body(stream, 64 * 1024 - 5)).await;
@@ -160,12 +166,12 @@ async fn https_verifies_certificate_before_request() {
     };
     let kind =
         Check { host: Some("www.example"), body: Some("host: www.example"), ..check() }.kind(Some(tls));
-    let port = certificates::serve(authority.server(&["www.example"]), |stream| answer(stream, OK)).await;
+    let port = certificates::serve(authority.server(&["www.example"]), |stream| respond(stream, OK)).await;
     assert_eq!(failure(&kind, &target(port, LONG)).await, "");
-    let port = certificates::serve(authority.server(&["other.example"]), |stream| answer(stream, OK)).await;
+    let port = certificates::serve(authority.server(&["other.example"]), |stream| respond(stream, OK)).await;
     let said = failure(&kind, &target(port, LONG)).await;
     assert_eq!(said, "the certificate is for other.example, not www.example");
-    let port = serve(|stream| answer(stream, OK)).await;
+    let port = serve(|stream| respond(stream, OK)).await;
     // Each side waits for more data from the other.
     assert_eq!(failure(&kind, &target(port, SHORT)).await, "no TLS handshake within 300 ms");
 }

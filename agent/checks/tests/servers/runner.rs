@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
 
-use super::support::{LONG, closed_port, listen_on, serve, target};
+use super::support::{LONG, closed_port, read_until_closed, serve, target};
 
 /// A clock that increments on every call, so that timestamps reveal the order of results.
 fn clock() -> Time {
@@ -66,7 +66,7 @@ fn http() -> CheckKind {
 
 #[tokio::test]
 async fn delivers_timestamped_results_repeatedly() {
-    let port = serve(listen_on).await;
+    let port = serve(read_until_closed).await;
     let jobs = vec![
         job("well", CheckKind::Tcp, port, 100, 100),
         job("ill", CheckKind::Tcp, closed_port().await, 100, 100),
@@ -77,14 +77,14 @@ async fn delivers_timestamped_results_repeatedly() {
     let why = found["ill"][0].result.clone().unwrap_err();
     assert!(why.starts_with("127.0.0.1:") && why.ends_with("/tcp: connection refused"), "{why}");
     assert!(found.values().all(|outcomes| outcomes.is_sorted_by(|a, b| a.at < b.at)));
-    assert_eq!(runner.lost(), 0);
+    assert_eq!(runner.dropped_results(), 0);
 }
 
 /// Broken servers of any kind must not affect the checks of healthy ones.
 #[tokio::test]
 async fn runs_two_hundred_checks_concurrently() {
     allow_many_files();
-    let silent = serve(listen_on).await;
+    let silent = serve(read_until_closed).await;
     let closing = serve(|_| async {}).await;
     let flooding =
         serve(|mut stream: TcpStream| async move { while stream.write_all(&[b'x'; 65536]).await.is_ok() {} })
@@ -92,7 +92,7 @@ async fn runs_two_hundred_checks_concurrently() {
     let good = serve(|mut stream: TcpStream| async move {
         let _ = stream.read_u8().await;
         let _ = stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await;
-        listen_on(stream).await;
+        read_until_closed(stream).await;
     })
     .await;
     let jobs = (0..200).map(|number| match number % 5 {
@@ -118,7 +118,7 @@ async fn attempts_never_overlap() {
     static MOST: AtomicUsize = AtomicUsize::new(0);
     let port = serve(|stream| async {
         MOST.fetch_max(NOW.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-        listen_on(stream).await;
+        read_until_closed(stream).await;
         NOW.fetch_sub(1, Ordering::SeqCst);
     })
     .await;
@@ -138,11 +138,11 @@ async fn waiting_for_sockets_does_not_count_towards_timeout() {
     static MOST: AtomicUsize = AtomicUsize::new(0);
     let silent = serve(|stream| async {
         MOST.fetch_max(NOW.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-        listen_on(stream).await;
+        read_until_closed(stream).await;
         NOW.fetch_sub(1, Ordering::SeqCst);
     })
     .await;
-    let good = serve(listen_on).await;
+    let good = serve(read_until_closed).await;
     let mut jobs: Vec<Job> = (0..30).map(|n| job(&format!("silent {n}"), http(), silent, 500, 500)).collect();
     for job in &mut jobs {
         job.target.addresses = vec![job.target.addresses[0]; 64];
@@ -159,7 +159,7 @@ async fn waiting_for_sockets_does_not_count_towards_timeout() {
 
 #[tokio::test]
 async fn replacing_jobs_keeps_unchanged_ones_running() {
-    let port = serve(listen_on).await;
+    let port = serve(read_until_closed).await;
     let (stays, goes) =
         (job("stays", CheckKind::Tcp, port, 100, 100), job("goes", CheckKind::Tcp, port, 100, 100));
     let (runner, mut results) = Runner::start(vec![stays.clone(), goes], 5, clock).unwrap();
@@ -172,7 +172,7 @@ async fn replacing_jobs_keeps_unchanged_ones_running() {
 
 #[tokio::test]
 async fn changed_check_replaces_previous_one() {
-    let (open, closed) = (serve(listen_on).await, closed_port().await);
+    let (open, closed) = (serve(read_until_closed).await, closed_port().await);
     let (runner, mut results) =
         Runner::start(vec![job("web", CheckKind::Tcp, open, 100, 100)], 6, clock).unwrap();
     assert!(next(&mut results).await.result.is_ok());
@@ -189,12 +189,12 @@ async fn changed_check_replaces_previous_one() {
 
 #[tokio::test]
 async fn dropping_runner_cancels_running_attempts() {
-    let port = serve(listen_on).await;
+    let port = serve(read_until_closed).await;
     let (closed, mut connection_closed) = tokio::sync::mpsc::channel(1);
     let hangs = serve(move |stream| {
         let closed = closed.clone();
         async move {
-            listen_on(stream).await;
+            read_until_closed(stream).await;
             let _ = closed.send(()).await;
         }
     })
@@ -216,7 +216,7 @@ async fn counts_results_dropped_by_full_queue() {
     let jobs = (0..400).map(|n| job(&format!("{n}"), CheckKind::Tcp, port, 100, 100)).collect();
     let (runner, mut results) = Runner::start(jobs, 8, clock).unwrap();
     let lost = async {
-        while runner.lost() == 0 {
+        while runner.dropped_results() == 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };

@@ -22,7 +22,7 @@ async fn talk(stream: TcpStream, replies: &'static [&'static str], heard: Unboun
 
 /// Runs the check against a server that sends these replies. Returns the failure message and the lines that the server
 /// received.
-async fn said(host: Option<&str>, replies: &'static [&'static str]) -> (String, Vec<String>) {
+async fn run_check(host: Option<&str>, replies: &'static [&'static str]) -> (String, Vec<String>) {
     let (sender, mut heard) = unbounded_channel();
     let port = serve(move |stream| talk(stream, replies, sender.clone())).await;
     let check = CheckKind::Smtp { host: host.map(ToOwned::to_owned) };
@@ -39,7 +39,7 @@ async fn said(host: Option<&str>, replies: &'static [&'static str]) -> (String, 
 async fn server_that_accepts_ehlo_is_healthy() {
     let replies =
         &["220-mail.example\r\n220 ready\r\n", "250-mail.example\r\n250-SIZE\r\n250 HELP\r\n", "221 bye\r\n"];
-    let (said, heard) = said(Some("probe.example"), replies).await;
+    let (said, heard) = run_check(Some("probe.example"), replies).await;
     assert_eq!(
         (said.as_str(), &heard[..]),
         ("", &["EHLO probe.example\r\n".to_owned(), "QUIT\r\n".to_owned()][..])
@@ -48,15 +48,15 @@ async fn server_that_accepts_ehlo_is_healthy() {
 
 #[tokio::test]
 async fn ehlo_defaults_to_local_hostname() {
-    let (said, heard) = said(None, &["220 ready\r\n", "250 hello\r\n"]).await;
+    let (said, heard) = run_check(None, &["220 ready\r\n", "250 hello\r\n"]).await;
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
     assert_eq!((said.as_str(), heard[0].trim_end()), ("", format!("EHLO {}", name.trim()).as_str()));
 }
 
 #[tokio::test]
 async fn reports_unexpected_reply() {
-    let (greeting, _) = said(None, &["554-no\r\n554 go \x1b[1maway\r\n"]).await;
+    let (greeting, _) = run_check(None, &["554-no\r\n554 go \x1b[1maway\r\n"]).await;
     assert_eq!(greeting, "replied “554 go [1maway” instead of 220");
-    let (ehlo, _) = said(None, &["220 ready\r\n", "502 what\r\n"]).await;
+    let (ehlo, _) = run_check(None, &["220 ready\r\n", "502 what\r\n"]).await;
     assert_eq!(ehlo, "replied “502 what” instead of 250");
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use onemac_checks::{Target, try_once};
+use onemac_checks::{Target, check_once};
 use onemac_config::{CheckKind, Protocol};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -14,12 +14,12 @@ pub const LONG: Duration = Duration::from_secs(60);
 /// A timeout for attempts that are expected to time out.
 pub const SHORT: Duration = Duration::from_millis(300);
 
-pub const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+pub const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 pub fn target(port: u16, timeout: Duration) -> Target {
     Target {
-        addresses: vec![HERE],
-        elsewhere: false,
+        addresses: vec![LOCALHOST],
+        remote: false,
         port,
         protocols: vec![Protocol::Tcp],
         timeout,
@@ -29,7 +29,7 @@ pub fn target(port: u16, timeout: Duration) -> Target {
 
 /// Runs a check and returns its failure message without the address prefix, or an empty string on success.
 pub async fn failure(check: &CheckKind, target: &Target) -> String {
-    let Err(failure) = try_once(check, target).await else { return String::new() };
+    let Err(failure) = check_once(check, target).await else { return String::new() };
     let said = failure.to_string();
     let place = format!("{}:{}/", target.addresses[0], target.port);
     let why = said.strip_prefix(&place).and_then(|rest| rest.split_once(": "));
@@ -42,7 +42,7 @@ where
     F: Fn(TcpStream) -> Each + Send + 'static,
     Each: Future<Output = ()> + Send + 'static,
 {
-    let listener = TcpListener::bind((HERE, 0)).await.unwrap();
+    let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
@@ -53,12 +53,12 @@ where
 }
 
 /// Reads until the client closes the connection, without sending anything.
-pub async fn listen_on(mut stream: TcpStream) {
+pub async fn read_until_closed(mut stream: TcpStream) {
     let mut buffer = [0; 1024];
     while stream.read(&mut buffer).await.is_ok_and(|length| length > 0) {}
 }
 
 /// Returns a port that has no listener.
 pub async fn closed_port() -> u16 {
-    TcpListener::bind((HERE, 0)).await.unwrap().local_addr().unwrap().port()
+    TcpListener::bind((LOCALHOST, 0)).await.unwrap().local_addr().unwrap().port()
 }

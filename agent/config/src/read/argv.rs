@@ -13,7 +13,7 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<String>> {
         && text.starts_with('/')
     {
         let words: Vec<&str> = text.split_whitespace().collect();
-        slot.wrong_text(sink, text).hint(match plain(&words) {
+        slot.report_invalid_text(sink, text).hint(match plain(&words) {
             true => format!("write it as a list: `[{}]`", words.join(", ")),
             false => "write it as a list of arguments, because it is not run by a shell".to_owned(),
         });
@@ -24,11 +24,13 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<String>> {
     for (i, entry) in entries.iter().enumerate() {
         let Some(text) = entry.text(sink) else { continue };
         if text.chars().any(|c| c.is_control() && !matches!(c, '\n' | '\t')) {
-            entry.wrong_text(sink, text).expected("a string without control characters");
+            entry.report_invalid_text(sink, text).expected("a string without control characters");
             continue;
         }
         if i == 0 && (!text.starts_with('/') || text.ends_with('/')) {
-            entry.wrong_text(sink, text).expected("the absolute path of an executable as the first entry");
+            entry
+                .report_invalid_text(sink, text)
+                .expected("the absolute path of an executable as the first entry");
             continue;
         }
         words.push(text.to_owned());

@@ -9,8 +9,8 @@ use crate::keywords::{Engine, Flag, Keyword, Method, Scheduler, TunnelType};
 use crate::limits::MAX_SERVERS;
 use crate::model::{Backends, Gateway, Netmask, Quorum, Server, Tunnel};
 use crate::problem::Sink;
-use crate::read::check::{self, Whose};
-use crate::read::surroundings::Context;
+use crate::read::backends_context::Context;
+use crate::read::check::{self, CheckOwner};
 use crate::read::{name, optional, servers};
 use crate::schema;
 use crate::slot::Slot;
@@ -66,7 +66,8 @@ pub(super) fn read(
     // If any server is invalid, the final number of servers is unknown.
     let known = (problems == sink.len()).then_some(servers.as_slice());
     let quorum = optional(fields.get("quorum"), Quorum::Servers(1), |slot| quorum(slot, known, sink));
-    let check = optional(fields.get("check"), None, |slot| check::read(slot, Whose::Servers, sink).map(Some));
+    let check =
+        optional(fields.get("check"), None, |slot| check::read(slot, CheckOwner::Servers, sink).map(Some));
     Some(Backends {
         method: method?,
         tunnel: tunnel?,
@@ -107,7 +108,7 @@ fn tunnel(slot: &Slot<'_>, method: Option<Method>, sink: &mut Sink) -> Option<Tu
     match (fields.get("type")?.keyword::<TunnelType>(sink)?, port) {
         (TunnelType::Gue, Some(port)) => port.port(sink).map(|port| Tunnel::Gue { port }),
         (TunnelType::Gue, None) => {
-            slot.wrong(sink, "has no `port`")
+            slot.report_invalid(sink, "has no `port`")
                 .expected("the UDP port on which the servers receive GUE packets, such as 6080");
             None
         }
@@ -165,7 +166,7 @@ fn netmask(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Ne
         _ => None,
     };
     let Some(mask) = mask else {
-        slot.wrong_text(sink, text);
+        slot.report_invalid_text(sink, text);
         return None;
     };
     let (network, family) = match mask {
@@ -174,12 +175,12 @@ fn netmask(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Ne
     };
     if !context.has_family_of(network) {
         let vips = context.which_vips();
-        let draft = slot.wrong(
+        let draft = slot.report_invalid(
             sink,
             format_args!("is `{text}`, which applies to {family} clients, but no {vips} is {family}"),
         );
         if let Netmask::V6(length @ 1..=32) = mask {
-            draft.did_you_mean(dotted(length));
+            draft.did_you_mean(ipv4_netmask(length));
         }
         return None;
     }
@@ -193,14 +194,14 @@ pub(super) fn prefix_length(mask: Ipv4Addr) -> Option<u8> {
 }
 
 /// Returns the IPv4 netmask for a prefix length.
-pub(crate) fn dotted(length: u8) -> Ipv4Addr {
+pub(crate) fn ipv4_netmask(length: u8) -> Ipv4Addr {
     Ipv4Addr::from_bits(u32::MAX.checked_shl(32 - u32::from(length.min(32))).unwrap_or(0))
 }
 
 fn fwmark(slot: &Slot<'_>, marks: &mut HashMap<u32, usize>, sink: &mut Sink) -> Option<u32> {
     let mark = slot.number(1..=u32::MAX, sink)?;
     if let Some(line) = marks.get(&mark) {
-        slot.wrong(sink, format_args!("repeats the mark {mark}"))
+        slot.report_invalid(sink, format_args!("repeats the mark {mark}"))
             .expected("a different mark for each service")
             .hint(format!("the first one is on line {line}"));
         return None;
@@ -215,7 +216,7 @@ fn gateway(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Ga
     let slot = fields.get("address")?;
     let address = slot.address(sink)?;
     let Some(taken) = context.taken(address) else { return Some(Gateway { address, interface: interface? }) };
-    slot.wrong(sink, format_args!("is `{address}`, {taken}"))
+    slot.report_invalid(sink, format_args!("is `{address}`, {taken}"))
         .expected("an unused address for the real servers to use as their gateway");
     None
 }
@@ -244,7 +245,7 @@ fn test_client(
         _ => context.taken(address).map(|taken| format!("is `{address}`, {taken}")),
     };
     let Some(wrong) = wrong else { return Some(address) };
-    slot.wrong(sink, wrong).expected("an unused address, and only with `method: nat` and no `snat`");
+    slot.report_invalid(sink, wrong).expected("an unused address, and only with `method: nat` and no `snat`");
     None
 }
 
@@ -255,7 +256,10 @@ fn quorum(slot: &Slot<'_>, servers: Option<&[Server]>, sink: &mut Sink) -> Optio
     }
     let quorum = u16::try_from(slot.number(1..=u32::from(u16::MAX), sink)?).ok()?;
     if let Some(servers) = servers.filter(|servers| servers.len() < usize::from(quorum)) {
-        slot.wrong(sink, format_args!("is {quorum}, but the number of servers is {}", servers.len()));
+        slot.report_invalid(
+            sink,
+            format_args!("is {quorum}, but the number of servers is {}", servers.len()),
+        );
     }
     Some(Quorum::Servers(quorum))
 }

@@ -5,17 +5,17 @@ use std::collections::HashMap;
 use crate::fields::Fields;
 use crate::keywords::Affinity;
 use crate::model::Service;
-use crate::nearest::within;
+use crate::nearest::find_within_distance;
 use crate::problem::Sink;
 use crate::read::name;
 use crate::slot::Slot;
 
 /// Keys that a service inherits from the service it follows.
-const OF_THE_OTHER: [&str; 4] = ["mode", "hosts", "preempt", "affinity"];
+const INHERITED_KEYS: [&str; 4] = ["mode", "hosts", "preempt", "affinity"];
 
 /// Reads the name of the followed service.
 pub(super) fn read(slot: &Slot<'_>, fields: &Fields<'_>, sink: &mut Sink) -> Option<String> {
-    for slot in OF_THE_OTHER.iter().filter_map(|key| fields.get(key)) {
+    for slot in INHERITED_KEYS.iter().filter_map(|key| fields.get(key)) {
         slot.conflict(
             sink,
             "cannot be used together with `follows`, which inherits it from the other service",
@@ -42,19 +42,22 @@ pub(super) fn resolve(
         let Some(leader) = leader else {
             // If the service exists but failed to parse, its errors have already been reported.
             if !names.contains_key(&name) {
-                let draft = slot.wrong(sink, format_args!("is `{name}`, but there is no such service"));
-                if let Some(right) =
-                    within(&name, usize::MAX, names.keys().map(String::as_str).chain([rest.name.as_str()]))
-                {
+                let draft =
+                    slot.report_invalid(sink, format_args!("is `{name}`, but there is no such service"));
+                if let Some(right) = find_within_distance(
+                    &name,
+                    usize::MAX,
+                    names.keys().map(String::as_str).chain([rest.name.as_str()]),
+                ) {
                     draft.did_you_mean(right);
                 }
             }
             continue;
         };
         if leader.name == services[*follower].name {
-            slot.wrong(sink, "refers to the service itself");
+            slot.report_invalid(sink, "refers to the service itself");
         } else if let Some(first) = &leader.follows {
-            slot.wrong(sink, format_args!("is `{name}`, which in turn follows `{first}`"))
+            slot.report_invalid(sink, format_args!("is `{name}`, which in turn follows `{first}`"))
                 .did_you_mean(first);
         } else if leader.affinity == Affinity::ClientPort {
             slot.conflict(sink, format_args!("is `{name}`, which has `affinity: client-port` and therefore does not keep a client on one host")).hint("use `affinity: client` or `network` for that service");

@@ -3,14 +3,14 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
-use crate::address::{family, gossip_fault};
+use crate::address::{family, invalid_gossip_reason};
 use crate::fields::Fields;
 use crate::limits::{MAX_HOSTS, MAX_WEIGHT};
 use crate::model::Host;
 use crate::problem::Sink;
 use crate::read::{name, optional};
 use crate::schema;
-use crate::slot::{At, Slot, looks_like_a_name};
+use crate::slot::{Located, Slot, looks_like_a_name};
 
 /// The port used in suggestions. The config itself has no default port.
 const USUAL_PORT: u16 = 7946;
@@ -23,7 +23,7 @@ pub(super) struct Hosts {
     /// All valid names, including those of hosts with other errors.
     pub(super) names: Vec<String>,
     /// All valid gossip addresses, including those of hosts with other errors.
-    pub(super) gossip: Vec<At<SocketAddr>>,
+    pub(super) gossip: Vec<Located<SocketAddr>>,
     /// Number of entries in the list.
     pub(super) count: usize,
 }
@@ -45,7 +45,7 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
                     names.insert(name.to_ascii_lowercase(), slot.at.line);
                 }
                 Some(line) => {
-                    slot.wrong(sink, format_args!("repeats `{name}`"))
+                    slot.report_invalid(sink, format_args!("repeats `{name}`"))
                         .expected("a unique name for each host")
                         .hint(format!("the first one is on line {line}"));
                 }
@@ -54,9 +54,9 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
             Some(name)
         });
         let gossip =
-            host.get("gossip").and_then(|slot| socket(slot, sink).map(|value| slot.with_place(value)));
+            host.get("gossip").and_then(|slot| socket(slot, sink).map(|value| slot.with_position(value)));
         if let Some(gossip) = gossip {
-            fits_to_others(gossip, &read.gossip, sink);
+            validate_gossip_address(gossip, &read.gossip, sink);
             read.gossip.push(gossip);
         }
         let interface = host.get("interface").and_then(|slot| name::interface(slot, sink));
@@ -77,7 +77,7 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
         } else {
             "contains only hosts with weight 0"
         };
-        slot.wrong(sink, what).expected("at least one host with a weight of 1 or more");
+        slot.report_invalid(sink, what).expected("at least one host with a weight of 1 or more");
     }
     read
 }
@@ -86,7 +86,7 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
 fn socket(slot: &Slot<'_>, sink: &mut Sink) -> Option<SocketAddr> {
     let text = slot.text(sink)?;
     let Ok(socket) = text.parse::<SocketAddr>() else {
-        let draft = slot.wrong_text(sink, text);
+        let draft = slot.report_invalid_text(sink, text);
         let address = text.trim_matches(['[', ']']).parse::<IpAddr>().ok();
         let unbracketed = unbracketed(text).filter(|socket| address.is_none() || socket.port() == USUAL_PORT);
         if let Some(right) = unbracketed {
@@ -105,11 +105,11 @@ fn socket(slot: &Slot<'_>, sink: &mut Sink) -> Option<SocketAddr> {
         return None;
     };
     if socket.port() == 0 {
-        slot.wrong(sink, format_args!("is `{socket}`, but port 0 is not usable"));
+        slot.report_invalid(sink, format_args!("is `{socket}`, but port 0 is not usable"));
         return None;
     }
-    if let Some(fault) = gossip_fault(socket.ip()) {
-        slot.wrong(sink, format_args!("is `{socket}`, {fault}"))
+    if let Some(fault) = invalid_gossip_reason(socket.ip()) {
+        slot.report_invalid(sink, format_args!("is `{socket}`, {fault}"))
             .expected("the address at which the other hosts can reach this one");
         return None;
     }
@@ -126,11 +126,11 @@ fn unbracketed(text: &str) -> Option<SocketAddr> {
 
 /// Validates a gossip address against the others. All must be in the same family, each host needs its own address, and
 /// either all or none may be loopback.
-fn fits_to_others(gossip: At<SocketAddr>, others: &[At<SocketAddr>], sink: &mut Sink) {
+fn validate_gossip_address(gossip: Located<SocketAddr>, others: &[Located<SocketAddr>], sink: &mut Sink) {
     let ip = gossip.value.ip();
     let loopback = ip.is_loopback();
     // Several agents may share a loopback address, for testing on a single machine.
-    let same = |other: &&At<SocketAddr>| {
+    let same = |other: &&Located<SocketAddr>| {
         if loopback { other.value == gossip.value } else { other.value.ip() == ip }
     };
     if let Some(first) = others.iter().find(same) {

@@ -20,7 +20,7 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<IpvsTimeouts> {
     let (tcp, tcpfin, udp) = (timeout("tcp"), timeout("tcpfin"), timeout("udp"));
     let timeouts = IpvsTimeouts { tcp: tcp?, tcpfin: tcpfin?, udp: udp? };
     if timeouts == IpvsTimeouts::default() {
-        slot.wrong(sink, "is empty");
+        slot.report_invalid(sink, "is empty");
         return None;
     }
     Some(timeouts)

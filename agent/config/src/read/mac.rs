@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use crate::keywords::Link;
 use crate::mac::MacAddr;
 use crate::problem::Sink;
-use crate::slot::{At, Slot};
+use crate::slot::{Located, Slot};
 
 /// Reads `mac`. The default, `auto`, derives the address from the link mode and the VIPs. If those are invalid, this
 /// returns `None` without reporting another error.
 pub(super) fn read(
     slot: Option<&Slot<'_>>,
     link: Option<Link>,
-    vips: &[At<IpAddr>],
+    vips: &[Located<IpAddr>],
     sink: &mut Sink,
 ) -> Option<MacAddr> {
     let vips: Vec<IpAddr> = vips.iter().map(|vip| vip.value).collect();
@@ -23,17 +23,18 @@ pub(super) fn read(
         return auto;
     }
     let Ok(mac) = text.parse::<MacAddr>() else {
-        let draft = slot.wrong_text(sink, text);
+        let draft = slot.report_invalid_text(sink, text);
         if text.eq_ignore_ascii_case("auto") {
             draft.did_you_mean("auto");
-        } else if let Some(right) = otherwise_separated(text) {
+        } else if let Some(right) = parse_with_other_separators(text) {
             draft.did_you_mean(right);
         }
         return None;
     };
     let link = link?;
     let Some(expected) = unfit(mac, link) else { return Some(mac) };
-    let draft = slot.wrong(sink, format_args!("is `{mac}`, which cannot be used with `link: {link}`"));
+    let draft =
+        slot.report_invalid(sink, format_args!("is `{mac}`, which cannot be used with `link: {link}`"));
     draft.expected(expected);
     if let Some(auto) = auto {
         draft.hint(format!("`auto` gives `{auto}`"));
@@ -57,7 +58,7 @@ fn unfit(mac: MacAddr, link: Link) -> Option<&'static str> {
 }
 
 /// Parses twelve hex digits written with other separators, such as `02-bf-…` or `02bf.c000.0235`.
-fn otherwise_separated(text: &str) -> Option<MacAddr> {
+fn parse_with_other_separators(text: &str) -> Option<MacAddr> {
     let bare: String = text.chars().filter(|c| !matches!(c, ':' | '-' | '.' | ' ')).collect();
     if bare.len() != 12 || !bare.bytes().all(|b| b.is_ascii_hexdigit()) {
         return None;

@@ -6,21 +6,21 @@ use crate::fields::Fields;
 use crate::model::Metrics;
 use crate::problem::Sink;
 use crate::schema;
-use crate::slot::{At, Slot};
+use crate::slot::{Located, Slot};
 
 /// The port used in suggestions. The config itself has no default port.
 const USUAL_PORT: u16 = 9946;
 
 /// Reads `metrics`.
-pub(super) fn read(slot: &Slot<'_>, vips: &[At<IpAddr>], sink: &mut Sink) -> Option<Metrics> {
+pub(super) fn read(slot: &Slot<'_>, vips: &[Located<IpAddr>], sink: &mut Sink) -> Option<Metrics> {
     let fields = Fields::open(slot, &schema::METRICS, sink)?;
     fields.get("listen").and_then(|slot| listen(slot, vips, sink)).map(|listen| Metrics { listen })
 }
 
-fn listen(slot: &Slot<'_>, vips: &[At<IpAddr>], sink: &mut Sink) -> Option<SocketAddr> {
+fn listen(slot: &Slot<'_>, vips: &[Located<IpAddr>], sink: &mut Sink) -> Option<SocketAddr> {
     let text = slot.text(sink)?;
     let Ok(listen) = text.parse::<SocketAddr>() else {
-        let draft = slot.wrong_text(sink, text);
+        let draft = slot.report_invalid_text(sink, text);
         if let Ok(address) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
             draft.hint(format!(
                 "the port is missing; did you mean `{}`?",
@@ -32,11 +32,11 @@ fn listen(slot: &Slot<'_>, vips: &[At<IpAddr>], sink: &mut Sink) -> Option<Socke
         return None;
     };
     if listen.port() == 0 || listen.ip().is_multicast() {
-        slot.wrong_text(sink, text);
+        slot.report_invalid_text(sink, text);
         return None;
     }
     if let Some(vip) = vips.iter().find(|vip| vip.value == listen.ip()) {
-        slot.wrong(
+        slot.report_invalid(
             sink,
             format_args!("is `{listen}`, which is on a VIP of this cluster (line {})", vip.at.line),
         )

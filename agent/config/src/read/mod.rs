@@ -6,6 +6,7 @@
 
 mod argv;
 mod backends;
+mod backends_context;
 mod check;
 mod follows;
 mod hosts;
@@ -17,13 +18,12 @@ mod ports;
 mod servers;
 mod service_hosts;
 mod services;
-mod surroundings;
 mod sync;
 mod timing;
 mod vips;
 
-pub(crate) use backends::dotted;
-pub(crate) use check::kind::{OWN_KEYS as CHECK_TYPE_KEYS, Type as CheckType};
+pub(crate) use backends::ipv4_netmask;
+pub(crate) use check::kind::{TYPE_SPECIFIC_KEYS as CHECK_TYPE_KEYS, Type as CheckType};
 pub(crate) use ports::print as print_range;
 
 use std::path::PathBuf;
@@ -33,14 +33,14 @@ use crate::fields::Fields;
 use crate::keywords::{Affinity, Link, Partition, Xdp};
 use crate::limits::{DEFAULT_SLICES, MAX_SLICES, MIN_SLICES};
 use crate::mac::MacAddr;
-use crate::model::{Definition, Timing};
+use crate::model::{ClusterConfig, Timing};
 use crate::problem::Sink;
 use crate::schema;
 use crate::slot::Slot;
 use crate::tree::Node;
 
 /// Reads the whole config.
-pub(crate) fn definition(root: &Node, sink: &mut Sink) -> Option<Definition> {
+pub(crate) fn config(root: &Node, sink: &mut Sink) -> Option<ClusterConfig> {
     let slot = Slot {
         label: "the configuration".to_owned(),
         expected: "a mapping with at least `cluster`, `secret_file`, `vips` and `hosts`",
@@ -71,17 +71,17 @@ pub(crate) fn definition(root: &Node, sink: &mut Sink) -> Option<Definition> {
         .get("services")
         .map_or_else(services::Services::none, |slot| services::read(slot, &context, sink));
 
-    vips::apart_from_hosts(&vips, &hosts.gossip, sink);
+    vips::reject_host_addresses(&vips, &hosts.gossip, sink);
     if let (Some(slot), Some(slices)) = (top.get("slices"), slices)
         && hosts.count > slices as usize
     {
-        slot.wrong(sink, format_args!("is {slices}, fewer than the {} hosts", hosts.count))
+        slot.report_invalid(sink, format_args!("is {slices}, fewer than the {} hosts", hosts.count))
             .expected("at least one slice per host");
     }
     // Errors in individual values have already been reported. Substitute placeholders for them so that the config can
     // still be checked as a whole.
     let mut whole = true;
-    let definition = Definition {
+    let config = ClusterConfig {
         cluster: or(cluster, String::new(), &mut whole),
         secret_file: or(secret_file, PathBuf::new(), &mut whole),
         vips: vips.into_iter().map(|vip| vip.value).collect(),
@@ -101,8 +101,8 @@ pub(crate) fn definition(root: &Node, sink: &mut Sink) -> Option<Definition> {
         hosts: hosts.hosts,
         services: services.services,
     };
-    contradictions::report(&definition, root, (&services.places, services.whole), sink);
-    whole.then_some(definition)
+    contradictions::report(&config, root, (&services.places, services.whole), sink);
+    whole.then_some(config)
 }
 
 /// Returns the parsed value if there is one. Otherwise, clears `whole` and returns the placeholder.
@@ -123,11 +123,11 @@ fn optional<'a, 'n, T>(
 fn path(slot: &Slot<'_>, sink: &mut Sink) -> Option<PathBuf> {
     let text = slot.text(sink)?;
     if text.trim().is_empty() || text.chars().any(char::is_control) {
-        slot.wrong_text(sink, text);
+        slot.report_invalid_text(sink, text);
         return None;
     }
     if text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit()) {
-        slot.wrong(sink, "looks like the secret itself")
+        slot.report_invalid(sink, "looks like the secret itself")
             .hint("this secret is now exposed, so create a new one with `onemac keygen FILE` and put the path of that file here");
         return None;
     }
@@ -142,6 +142,6 @@ fn slices(slot: &Slot<'_>, sink: &mut Sink) -> Option<u32> {
     let within = slices.clamp(MIN_SLICES, MAX_SLICES);
     let above = within.next_power_of_two();
     let nearest = if above - within <= within - above / 2 { above } else { above / 2 };
-    slot.wrong(sink, format_args!("is {slices}")).did_you_mean(nearest);
+    slot.report_invalid(sink, format_args!("is {slices}")).did_you_mean(nearest);
     None
 }

@@ -1,6 +1,6 @@
 //! Validates cluster, service, host, interface and domain names.
 
-use crate::limits::is_agents_device;
+use crate::limits::is_agent_interface;
 use crate::problem::Sink;
 use crate::slot::Slot;
 
@@ -47,11 +47,11 @@ pub(super) fn host(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
 fn complain(slot: &Slot<'_>, text: &str, most: usize, likely: Option<String>, sink: &mut Sink) {
     let length = text.chars().count();
     if length == 0 {
-        slot.wrong(sink, "is empty");
+        slot.report_invalid(sink, "is empty");
     } else if length > most {
-        slot.wrong(sink, format_args!("is {length} characters long"));
+        slot.report_invalid(sink, format_args!("is {length} characters long"));
     } else {
-        let draft = slot.wrong_text(sink, text);
+        let draft = slot.report_invalid_text(sink, text);
         if let Some(likely) = likely {
             draft.did_you_mean(likely);
         }
@@ -71,14 +71,14 @@ pub(super) fn interface(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
         "is empty".to_owned()
     } else if text.len() > INTERFACE_MAX {
         format!("is {} bytes long, but Linux allows at most {INTERFACE_MAX}", text.len())
-    } else if is_agents_device(text) {
+    } else if is_agent_interface(text) {
         format!("is `{text}`, an interface that onemac creates itself")
     } else if text == "lo" {
         "is `lo`, which receives no client traffic".to_owned()
     } else if matches!(text, "all" | "default") {
         format!("is `{text}`, a reserved name that no interface can have")
     } else if matches!(text, "." | "..") || text.contains(odd) {
-        let draft = slot.wrong_text(sink, text);
+        let draft = slot.report_invalid_text(sink, text);
         let device = text.split([':', '@']).next().unwrap_or_default();
         if device.len() < text.len() && !device.is_empty() && !device.contains(odd) {
             draft.did_you_mean(device);
@@ -87,7 +87,7 @@ pub(super) fn interface(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     } else {
         return Some(text.to_owned());
     };
-    slot.wrong(sink, what);
+    slot.report_invalid(sink, what);
     None
 }
 
@@ -97,7 +97,7 @@ pub(super) fn domain(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     if is_domain(text) {
         return Some(text.to_owned());
     }
-    slot.wrong_text(sink, text);
+    slot.report_invalid_text(sink, text);
     None
 }
 

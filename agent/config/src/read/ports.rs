@@ -3,16 +3,16 @@
 use crate::limits::MAX_PORTS;
 use crate::model::PortRange;
 use crate::problem::Sink;
-use crate::slot::{At, Slot};
+use crate::slot::{Located, Slot};
 
 /// Reads `ports`, a list of port numbers and ranges. Invalid entries are skipped.
-pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Vec<At<PortRange>> {
+pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Vec<Located<PortRange>> {
     let entries = slot.list("a port from 1 to 65535, or a range such as `8000-8010`", MAX_PORTS, sink);
-    let mut ports: Vec<At<PortRange>> = Vec::new();
+    let mut ports: Vec<Located<PortRange>> = Vec::new();
     for entry in entries.unwrap_or_default() {
         let Some(text) = entry.text(sink) else { continue };
         let Some(range) = range(text) else {
-            let draft = entry.wrong_text(sink, text);
+            let draft = entry.report_invalid_text(sink, text);
             if let Some(right) = reversed(text) {
                 draft.did_you_mean(right);
             } else if let Some(port) = text.split_once('/').and_then(|(port, _)| number(port)) {
@@ -23,11 +23,14 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Vec<At<PortRange>> {
         if let Some(other) = ports.iter().find(|other| other.value.overlaps(range)) {
             let (held, holder) = (print(range), print(other.value));
             entry
-                .wrong(sink, format_args!("is `{held}`, which overlaps `{holder}` on line {}", other.at.line))
+                .report_invalid(
+                    sink,
+                    format_args!("is `{held}`, which overlaps `{holder}` on line {}", other.at.line),
+                )
                 .expected("each port only once");
             continue;
         }
-        ports.push(entry.with_place(range));
+        ports.push(entry.with_position(range));
     }
     ports
 }

@@ -3,15 +3,15 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use crate::address::{family, fault};
+use crate::address::{family, unreachable_reason};
 use crate::fields::Fields;
 use crate::limits::MAX_SERVERS;
-use crate::model::{Server, ServerAddress, Sorry};
-use crate::nearest::within;
+use crate::model::{Server, ServerAddress, SorryServer};
+use crate::nearest::find_within_distance;
 use crate::problem::Sink;
-use crate::read::check::{self, Whose};
+use crate::read::backends_context::Context;
+use crate::read::check::{self, CheckOwner};
 use crate::read::optional;
-use crate::read::surroundings::Context;
 use crate::schema;
 use crate::slot::Slot;
 use crate::tree::Value;
@@ -31,7 +31,7 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> V
         if let Value::Scalar { text, .. } = &entry.node.value
             && (text == LOCAL || text.parse::<IpAddr>().is_ok())
         {
-            entry.wrong_text(sink, text).did_you_mean(format_args!("{{ address: {text} }}"));
+            entry.report_invalid_text(sink, text).did_you_mean(format_args!("{{ address: {text} }}"));
             continue;
         }
         let Some(fields) = Fields::open(entry, &schema::SERVER, sink) else { continue };
@@ -42,7 +42,7 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> V
         let Some(server) = server(&fields, weight, context, sink) else { continue };
         if let Some(line) = first_lines.insert((server.address, server.port), entry.at.line) {
             entry
-                .wrong(sink, format_args!("repeats the server `{}`", print(server.address)))
+                .report_invalid(sink, format_args!("repeats the server `{}`", print(server.address)))
                 .expected("each server only once (use `weight` to give it a larger share)")
                 .hint(format!("the first one is on line {line}"));
             first_lines.insert((server.address, server.port), line);
@@ -51,7 +51,7 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> V
         servers.push(server);
     }
     if !weights.is_empty() && weights.iter().all(|weight| *weight == Some(0)) {
-        slot.wrong(sink, "contains only servers with weight 0")
+        slot.report_invalid(sink, "contains only servers with weight 0")
             .expected("at least one server with a weight of 1 or more")
             .hint("to disable the service, use `mode: off`");
     }
@@ -76,10 +76,11 @@ fn server(
         } else {
             format!("is {lower}, but `u_threshold` is not set")
         };
-        slot.wrong(sink, above)
+        slot.report_invalid(sink, above)
             .expected("at most `u_threshold` (a server stops getting new connections at `u_threshold` and resumes below `l_threshold`)");
     }
-    let check = optional(fields.get("check"), None, |slot| check::read(slot, Whose::Servers, sink).map(Some));
+    let check =
+        optional(fields.get("check"), None, |slot| check::read(slot, CheckOwner::Servers, sink).map(Some));
     Some(Server {
         address: address?,
         port: port?,
@@ -91,11 +92,11 @@ fn server(
 }
 
 /// Reads `sorry`.
-pub(super) fn sorry(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Sorry> {
+pub(super) fn sorry(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<SorryServer> {
     let fields = Fields::open(slot, &schema::SORRY, sink)?;
     let address = fields.get("address").and_then(|slot| address(slot, context, sink));
     let port = optional(fields.get("port"), None, |slot| slot.port(sink).map(Some));
-    Some(Sorry { address: address?, port: port? })
+    Some(SorryServer { address: address?, port: port? })
 }
 
 /// Formats an address as it is written in the config file, without quotes.
@@ -113,24 +114,27 @@ fn address(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Se
         return Some(ServerAddress::Local);
     }
     if let Value::Scalar { text, .. } = &slot.node.value
-        && within(text, usize::MAX, [LOCAL].into_iter()).is_some()
+        && find_within_distance(text, usize::MAX, [LOCAL].into_iter()).is_some()
     {
-        slot.wrong_text(sink, text).did_you_mean(LOCAL);
+        slot.report_invalid_text(sink, text).did_you_mean(LOCAL);
         return None;
     }
     let address = slot.address(sink)?;
-    if let Some(fault) = fault(address) {
-        slot.wrong(sink, format_args!("is `{address}`, {fault}"))
+    if let Some(fault) = unreachable_reason(address) {
+        slot.report_invalid(sink, format_args!("is `{address}`, {fault}"))
             .expected("an address at which the hosts can reach the server");
         return None;
     }
     if let Some(vip) = context.vips.iter().find(|vip| vip.value == address) {
-        slot.wrong(sink, format_args!("is `{address}`, a VIP of this cluster (line {})", vip.at.line))
-            .expected("the server's own address, because forwarding to a VIP would loop");
+        slot.report_invalid(
+            sink,
+            format_args!("is `{address}`, a VIP of this cluster (line {})", vip.at.line),
+        )
+        .expected("the server's own address, because forwarding to a VIP would loop");
         return None;
     }
     if !context.has_family_of(address) {
-        slot.wrong(sink, format_args!("is {}, but no {} is", family(address), context.which_vips()))
+        slot.report_invalid(sink, format_args!("is {}, but no {} is", family(address), context.which_vips()))
             .expected("a server in the same address family as a VIP");
         return None;
     }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use crate::fields::Fields;
 use crate::limits::{MAX_HOSTS, MAX_WEIGHT};
 use crate::model::ServiceHost;
-use crate::nearest::{same_letters, within};
+use crate::nearest::{find_normalized, find_within_distance};
 use crate::problem::Sink;
 use crate::read::hosts::Hosts;
 use crate::read::{name, optional};
@@ -22,7 +22,7 @@ pub(super) fn read(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<Ve
         let Some((name, weight)) = host(entry, hosts, sink) else { continue };
         if let Some(line) = lines.insert(name.to_ascii_lowercase(), entry.at.line) {
             entry
-                .wrong(sink, format_args!("repeats the host `{name}`"))
+                .report_invalid(sink, format_args!("repeats the host `{name}`"))
                 .expected("each host only once")
                 .hint(format!("the first one is on line {line}"));
             continue;
@@ -37,7 +37,7 @@ pub(super) fn read(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<Ve
     if read.iter().all(serves_none) {
         let here = read.iter().all(|host| host.weight.is_none_or(|weight| weight == 0));
         let more = if here { "" } else { " in the top-level `hosts`, which applies to every service" };
-        slot.wrong(sink, format_args!("contains only hosts with weight 0{more}"))
+        slot.report_invalid(sink, format_args!("contains only hosts with weight 0{more}"))
             .expected("at least one host with a weight of 1 or more")
             .hint("to disable the service, use `mode: off`");
     }
@@ -66,16 +66,18 @@ fn member(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<String> {
         return Some(name.clone());
     }
     // A single-host config is a starting point, so its services may name hosts that will be added later.
-    // `Definition::not_yet` reports those.
+    // `Config::not_yet` reports those.
     if hosts.count <= 1 {
         return name::host(slot, sink);
     }
     // If a top-level host has an invalid name, that has already been reported, and this reference may well be correct.
     if hosts.names.len() == hosts.count {
         let names = || hosts.names.iter().map(String::as_str);
-        let draft = slot.wrong_text(sink, text);
+        let draft = slot.report_invalid_text(sink, text);
         draft.expected("the name of a host in the top-level `hosts`");
-        if let Some(right) = same_letters(text, names()).or_else(|| within(text, usize::MAX, names())) {
+        if let Some(right) =
+            find_normalized(text, names()).or_else(|| find_within_distance(text, usize::MAX, names()))
+        {
             draft.did_you_mean(right);
         }
     }

@@ -9,13 +9,13 @@ use crate::fields::Fields;
 use crate::keywords::{Affinity, AllFailed, Keyword, Mode, Portless, Protocol, Track};
 use crate::limits::{MAX_SERVICES, MAX_VIPS};
 use crate::model::{PortRange, Service};
-use crate::nearest::within;
+use crate::nearest::find_within_distance;
 use crate::problem::Sink;
-use crate::read::check::Whose;
+use crate::read::check::CheckOwner;
 use crate::read::hosts::Hosts;
-use crate::read::{backends, check, follows, name, optional, ports, service_hosts, surroundings};
+use crate::read::{backends, backends_context, check, follows, name, optional, ports, service_hosts};
 use crate::schema;
-use crate::slot::{At, Slot};
+use crate::slot::{Located, Slot};
 use crate::tree::Value;
 
 /// Name of the service that handles all packets that match no other service.
@@ -26,7 +26,7 @@ const PREEMPT_DELAY: RangeInclusive<Duration> = Duration::from_secs(1)..=Duratio
 
 /// The parts of the config that services refer to.
 pub(super) struct Context<'a> {
-    pub(super) vips: &'a [At<IpAddr>],
+    pub(super) vips: &'a [Located<IpAddr>],
     pub(super) hosts: &'a Hosts,
     /// The affinity for services that do not set their own.
     pub(super) affinity: Affinity,
@@ -37,7 +37,7 @@ pub(super) struct Context<'a> {
 struct Taken {
     ports: Vec<TakenPort>,
     /// Portless protocols in use, as tuples of service name, protocol and VIPs.
-    portless: Vec<(String, At<Portless>, Vec<IpAddr>)>,
+    portless: Vec<(String, Located<Portless>, Vec<IpAddr>)>,
     /// Maps each firewall mark to the line where it is set.
     marks: HashMap<u32, usize>,
 }
@@ -46,7 +46,7 @@ struct Taken {
 struct TakenPort {
     service: String,
     protocol: Protocol,
-    range: At<PortRange>,
+    range: Located<PortRange>,
     /// The VIPs on which the range is in use. An empty list means all VIPs.
     vips: Vec<IpAddr>,
 }
@@ -83,7 +83,7 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> S
         let name = fields.get("name").and_then(|slot| {
             let name = name::label(slot, sink)?;
             if let Some(line) = names.get(&name) {
-                slot.wrong(sink, format_args!("repeats `{name}`"))
+                slot.report_invalid(sink, format_args!("repeats `{name}`"))
                     .expected("a unique name for each service")
                     .hint(format!("the first one is on line {line}"));
             } else {
@@ -111,7 +111,7 @@ fn service(
 ) -> Option<Service> {
     let is_default = name.as_deref() == Some(DEFAULT);
     let (ports, (protocols, portless), vips) = if is_default {
-        takes_the_rest(fields, sink);
+        reject_match_keys(fields, sink);
         (Vec::new(), Default::default(), Some(Vec::new()))
     } else {
         let (ports, protocols) = transport(fields, sink);
@@ -137,7 +137,7 @@ fn service(
     let preempt_delay =
         optional(fields.get("preempt_delay"), None, |slot| preempt_delay(slot, preempt, sink).map(Some));
     let affinity = optional(fields.get("affinity"), context.affinity, |slot| slot.keyword(sink));
-    if let Some(At { value: protocol, at }) = portless.first() {
+    if let Some(Located { value: protocol, at }) = portless.first() {
         let why = match affinity {
             Some(Affinity::ClientPort) => Some("`affinity: client-port`, which needs a port in each packet"),
             _ => fields.get("backends").map(|_| "`backends`, which only forwards TCP and UDP"),
@@ -152,9 +152,9 @@ fn service(
     }
     let track = optional(fields.get("track"), Track::Auto, |slot| slot.keyword(sink));
     let all_failed = optional(fields.get("all_failed"), AllFailed::Serve, |slot| slot.keyword(sink));
-    let whose = if is_default { Whose::DefaultService } else { Whose::Service };
+    let whose = if is_default { CheckOwner::DefaultService } else { CheckOwner::Service };
     let check = optional(fields.get("check"), None, |slot| check::read(slot, whose, sink).map(Some));
-    let director = surroundings::Context {
+    let director = backends_context::Context {
         vips: context.vips,
         served: vips.as_deref().unwrap_or_default(),
         gossip: &context.hosts.gossip,
@@ -202,20 +202,23 @@ fn preempt_delay(slot: &Slot<'_>, preempt: Option<bool>, sink: &mut Sink) -> Opt
 
 /// Reads the VIPs of a service, in the order of the top-level `vips`. A list of all VIPs is normalised to an empty
 /// list.
-fn vips(slot: &Slot<'_>, shared: &[At<IpAddr>], sink: &mut Sink) -> Option<Vec<IpAddr>> {
+fn vips(slot: &Slot<'_>, shared: &[Located<IpAddr>], sink: &mut Sink) -> Option<Vec<IpAddr>> {
     let entries = slot.list("one of the cluster's VIPs, without a prefix length", MAX_VIPS, sink)?;
     let mut lines: HashMap<IpAddr, usize> = HashMap::new();
     for entry in &entries {
         let Some(vip) = entry.address(sink) else { continue };
         if !shared.iter().any(|shared| shared.value == vip) {
             let names: Vec<String> = shared.iter().map(|shared| shared.value.to_string()).collect();
-            let draft = entry.wrong(sink, format_args!("is `{vip}`, which is not in the top-level `vips`"));
-            if let Some(right) = within(&vip.to_string(), usize::MAX, names.iter().map(String::as_str)) {
+            let draft =
+                entry.report_invalid(sink, format_args!("is `{vip}`, which is not in the top-level `vips`"));
+            if let Some(right) =
+                find_within_distance(&vip.to_string(), usize::MAX, names.iter().map(String::as_str))
+            {
                 draft.did_you_mean(right);
             }
         } else if let Some(line) = lines.insert(vip, entry.at.line) {
             entry
-                .wrong(sink, format_args!("repeats `{vip}`"))
+                .report_invalid(sink, format_args!("repeats `{vip}`"))
                 .expected("each address only once")
                 .hint(format!("the first one is on line {line}"));
         }
@@ -230,7 +233,7 @@ fn vips(slot: &Slot<'_>, shared: &[At<IpAddr>], sink: &mut Sink) -> Option<Vec<I
 }
 
 /// Rejects the keys that `default` cannot have, because it handles all remaining traffic.
-fn takes_the_rest(fields: &Fields<'_>, sink: &mut Sink) {
+fn reject_match_keys(fields: &Fields<'_>, sink: &mut Sink) {
     for key in ["ports", "protocols", "vips"] {
         if let Some(slot) = fields.get(key) {
             slot.conflict(sink, "cannot be used for the service `default`, which takes all traffic that no other service matches").hint("remove the key, or rename the service");
@@ -239,9 +242,9 @@ fn takes_the_rest(fields: &Fields<'_>, sink: &mut Sink) {
 }
 
 /// The protocols with ports, and the portless protocols with their positions in the file.
-type Protocols = (Vec<Protocol>, Vec<At<Portless>>);
+type Protocols = (Vec<Protocol>, Vec<Located<Portless>>);
 
-fn transport(fields: &Fields<'_>, sink: &mut Sink) -> (Vec<At<PortRange>>, Protocols) {
+fn transport(fields: &Fields<'_>, sink: &mut Sink) -> (Vec<Located<PortRange>>, Protocols) {
     let ports = match (fields.get("ports"), fields.key("ports")) {
         (Some(slot), _) => ports::read(slot, sink),
         (None, Some(key)) => {
@@ -257,14 +260,14 @@ fn transport(fields: &Fields<'_>, sink: &mut Sink) -> (Vec<At<PortRange>>, Proto
 }
 
 fn protocols(slot: &Slot<'_>, sink: &mut Sink) -> Protocols {
-    let (mut protocols, mut portless) = (Vec::<Protocol>::new(), Vec::<At<Portless>>::new());
+    let (mut protocols, mut portless) = (Vec::<Protocol>::new(), Vec::<Located<Portless>>::new());
     let most = Protocol::ALL.len() + Portless::ALL.len();
     let entries = slot.list("`tcp`, `udp`, `ah`, `esp`, `gre` or `l2tp`", most, sink).unwrap_or_default();
     for entry in &entries {
         if let Value::Scalar { text, .. } = &entry.node.value
             && let Some(why) = unsupported(&text.to_ascii_lowercase())
         {
-            entry.wrong_text(sink, text).hint(why);
+            entry.report_invalid_text(sink, text).hint(why);
             continue;
         }
         let named = |text: &str| Portless::ALL.iter().find(|protocol| protocol.as_str() == text).copied();
@@ -272,15 +275,19 @@ fn protocols(slot: &Slot<'_>, sink: &mut Sink) -> Protocols {
             && let Some(protocol) = named(text)
         {
             if portless.iter().any(|other| other.value == protocol) {
-                entry.wrong(sink, format_args!("repeats `{protocol}`")).expected("each protocol only once");
+                entry
+                    .report_invalid(sink, format_args!("repeats `{protocol}`"))
+                    .expected("each protocol only once");
             } else {
-                portless.push(entry.with_place(protocol));
+                portless.push(entry.with_position(protocol));
             }
             continue;
         }
         let Some(protocol) = entry.keyword::<Protocol>(sink) else { continue };
         if protocols.contains(&protocol) {
-            entry.wrong(sink, format_args!("repeats `{protocol}`")).expected("each protocol only once");
+            entry
+                .report_invalid(sink, format_args!("repeats `{protocol}`"))
+                .expected("each protocol only once");
             continue;
         }
         protocols.push(protocol);
@@ -288,7 +295,7 @@ fn protocols(slot: &Slot<'_>, sink: &mut Sink) -> Protocols {
     protocols.sort_unstable();
     portless.sort_unstable_by_key(|protocol| protocol.value);
     if protocols.is_empty() && !portless.is_empty() {
-        slot.wrong(sink, "has no protocol that uses `ports`").expected("`tcp` or `udp` as well");
+        slot.report_invalid(sink, "has no protocol that uses `ports`").expected("`tcp` or `udp` as well");
     }
     (protocols, portless)
 }
@@ -307,14 +314,15 @@ fn unsupported(protocol: &str) -> Option<&'static str> {
 /// Reserves portless protocols for a service and reports any that another service already uses.
 fn take_portless(
     name: Option<&str>,
-    portless: &[At<Portless>],
+    portless: &[Located<Portless>],
     vips: &[IpAddr],
-    taken: &mut Vec<(String, At<Portless>, Vec<IpAddr>)>,
+    taken: &mut Vec<(String, Located<Portless>, Vec<IpAddr>)>,
     sink: &mut Sink,
 ) {
     for protocol in portless {
-        let clash =
-            taken.iter().find(|(_, other, theirs)| other.value == protocol.value && meet(vips, theirs));
+        let clash = taken
+            .iter()
+            .find(|(_, other, theirs)| other.value == protocol.value && vips_overlap(vips, theirs));
         if let Some((service, other, _)) = clash {
             let (protocol, at, line) = (protocol.value, protocol.at, other.at.line);
             let what = format!(
@@ -327,7 +335,7 @@ fn take_portless(
 }
 
 /// Whether two services have a VIP in common. An empty list means all VIPs.
-fn meet(vips: &[IpAddr], other: &[IpAddr]) -> bool {
+fn vips_overlap(vips: &[IpAddr], other: &[IpAddr]) -> bool {
     vips.is_empty() || other.is_empty() || vips.iter().any(|vip| other.contains(vip))
 }
 
@@ -335,7 +343,7 @@ fn meet(vips: &[IpAddr], other: &[IpAddr]) -> bool {
 /// protocol and port belongs to only one service.
 fn take(
     name: Option<&str>,
-    ports: &[At<PortRange>],
+    ports: &[Located<PortRange>],
     protocols: &[Protocol],
     vips: &[IpAddr],
     taken: &mut Vec<TakenPort>,
@@ -347,7 +355,7 @@ fn take(
             let clash = taken[..earlier].iter().find(|other| {
                 other.protocol == *protocol
                     && other.range.value.overlaps(range.value)
-                    && meet(vips, &other.vips)
+                    && vips_overlap(vips, &other.vips)
             });
             if let Some(other) = clash {
                 sink.report(

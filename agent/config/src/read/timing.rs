@@ -17,7 +17,7 @@ const LEASE_MAX: Duration = Duration::from_secs(60);
 /// to appear down.
 const LEASE_HEARTBEATS: u32 = 5;
 /// Default lease duration, in heartbeats.
-const USUAL: u32 = 8;
+const DEFAULT_LEASE_HEARTBEATS: u32 = 8;
 const DRAIN_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Reads `timing`; every value has a default.
@@ -36,7 +36,7 @@ pub(super) fn read(slot: Option<&Slot<'_>>, sink: &mut Sink) -> Option<Timing> {
     let (heartbeat_value, lease_value) = fitting(heartbeat_value?, lease_value?, &default);
     let least = heartbeat_value * LEASE_HEARTBEATS;
     if let Some(lease) = lease.filter(|_| lease_value < least) {
-        lease.wrong(sink, format_args!("is {}", print(lease_value))).expected(format!(
+        lease.report_invalid(sink, format_args!("is {}", print(lease_value))).expected(format!(
             "at least {} (five heartbeats), so that a few lost heartbeats do not make a running host appear down",
             print(least)
         ));
@@ -50,10 +50,10 @@ fn fitting(heartbeat: Option<Duration>, lease: Option<Duration>, default: &Timin
     let fits = |heartbeat: Duration, lease: Duration| heartbeat * LEASE_HEARTBEATS <= lease;
     match (heartbeat, lease) {
         (Some(heartbeat), None) if !fits(heartbeat, default.lease) => {
-            (heartbeat, (heartbeat * USUAL).min(LEASE_MAX))
+            (heartbeat, (heartbeat * DEFAULT_LEASE_HEARTBEATS).min(LEASE_MAX))
         }
         (None, Some(lease)) if !fits(default.heartbeat, lease) => {
-            let whole = Duration::from_millis((lease / USUAL).as_millis() as u64);
+            let whole = Duration::from_millis((lease / DEFAULT_LEASE_HEARTBEATS).as_millis() as u64);
             (whole.max(HEARTBEAT_MIN), lease)
         }
         _ => (heartbeat.unwrap_or(default.heartbeat), lease.unwrap_or(default.lease)),

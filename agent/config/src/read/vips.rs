@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::address::{bits, fault};
+use crate::address::{bits, unreachable_reason};
 use crate::limits::MAX_VIPS;
 use crate::problem::Sink;
 use crate::read::backends::prefix_length;
-use crate::slot::{At, Slot};
+use crate::slot::{Located, Slot};
 
 /// Reads the VIPs and their prefix lengths. Invalid entries are left out; the others keep their order.
-pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> (Vec<At<IpAddr>>, BTreeMap<IpAddr, u8>) {
+pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> (Vec<Located<IpAddr>>, BTreeMap<IpAddr, u8>) {
     let entries = slot.list(
         "an IP address such as `192.0.2.53`, `192.0.2.53/24` or `\"2001:db8::53\"`",
         MAX_VIPS,
@@ -20,8 +20,8 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> (Vec<At<IpAddr>>, BTreeM
     let (mut vips, mut prefixes) = (Vec::new(), BTreeMap::new());
     for entry in entries.unwrap_or_default() {
         let Some((vip, prefix_length)) = with_prefix(&entry, sink) else { continue };
-        if let Some(fault) = fault(vip) {
-            let draft = entry.wrong(sink, format_args!("is `{vip}`, {fault}"));
+        if let Some(fault) = unreachable_reason(vip) {
+            let draft = entry.report_invalid(sink, format_args!("is `{vip}`, {fault}"));
             draft.expected("an address that clients can reach");
             if let IpAddr::V6(v6) = vip
                 && let Some(v4) = v6.to_ipv4_mapped()
@@ -32,13 +32,13 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> (Vec<At<IpAddr>>, BTreeM
         }
         if let Some(line) = first_lines.get(&vip) {
             entry
-                .wrong(sink, format_args!("repeats `{vip}`"))
+                .report_invalid(sink, format_args!("repeats `{vip}`"))
                 .expected("each address only once")
                 .hint(format!("the first one is on line {line}"));
             continue;
         }
         first_lines.insert(vip, entry.at.line);
-        vips.push(entry.with_place(vip));
+        vips.push(entry.with_position(vip));
         prefixes.extend(prefix_length.map(|length| (vip, length)));
     }
     (vips, prefixes)
@@ -52,7 +52,7 @@ fn with_prefix(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)
     let Some((vip, written)) = parts else { return Some((entry.address(sink)?, None)) };
     let length = written.parse::<u8>().ok().filter(|_| !written.starts_with(['0', '+']));
     let Some(length) = length.filter(|length| *length <= bits(vip)) else {
-        let draft = entry.wrong_text(sink, text);
+        let draft = entry.report_invalid_text(sink, text);
         draft.expected(format!("a prefix length from 1 to {} after the `/`", bits(vip)));
         if let Some(length) = written.parse::<Ipv4Addr>().ok().and_then(prefix_length) {
             draft.did_you_mean(format_args!("{vip}/{length}"));
@@ -65,7 +65,7 @@ fn with_prefix(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)
         && v4.to_bits().trailing_ones() >= u32::from(32 - length)
     {
         entry
-            .wrong(sink, format_args!("is `{text}`, the broadcast address of its subnet"))
+            .report_invalid(sink, format_args!("is `{text}`, the broadcast address of its subnet"))
             .expected("a host address within the subnet");
         return None;
     }
@@ -73,7 +73,11 @@ fn with_prefix(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)
 }
 
 /// Reports VIPs that are also a host's own address. Such a host would either answer for the VIP alone or not at all.
-pub(super) fn apart_from_hosts(vips: &[At<IpAddr>], gossip: &[At<SocketAddr>], sink: &mut Sink) {
+pub(super) fn reject_host_addresses(
+    vips: &[Located<IpAddr>],
+    gossip: &[Located<SocketAddr>],
+    sink: &mut Sink,
+) {
     for vip in vips {
         if let Some(host) = gossip.iter().find(|host| host.value.ip() == vip.value) {
             sink.report(

@@ -1,8 +1,8 @@
 //! Helpers for tests of valid configs.
 
-use onemac_config::{Definition, parse};
+use onemac_config::{ClusterConfig, parse};
 
-pub fn accept(text: &str) -> Definition {
+pub fn accept(text: &str) -> ClusterConfig {
     parse("test.yaml", text).unwrap_or_else(|problems| panic!("{problems}\n{text}"))
 }
 

@@ -29,7 +29,8 @@ impl Service {
         let known = self.changes.len();
         for _ in 0..count {
             self.second += 1;
-            self.changes.extend(self.health.checked(at(self.second), ok).map(|change| (self.second, change)));
+            self.changes
+                .extend(self.health.record_check(at(self.second), ok).map(|change| (self.second, change)));
         }
         self.changes[known..].to_vec()
     }
@@ -37,40 +38,40 @@ impl Service {
     /// Keeps the service healthy for `well` seconds, then fails it until the failure is detected. Returns the hold-down
     /// time in seconds.
     fn fall_after(&mut self, well: u64) -> u64 {
-        while !self.health.is_well() {
+        while !self.health.is_healthy() {
             self.see(1, true);
         }
         self.see(well - u64::from(RULES.fall), true);
         self.see(RULES.fall.into(), false);
-        assert_eq!(self.health.state(), State::Ill);
-        self.health.held_until().map_or(0, |until| until.since(at(self.second)).as_secs())
+        assert_eq!(self.health.state(), State::Unhealthy);
+        self.health.held_down_until().map_or(0, |until| until.since(at(self.second)).as_secs())
     }
 }
 
 /// Covers every combination of state and result, both just below and at the threshold for a transition.
 #[test]
 fn transitions() {
-    use Change::{Fell, Rose};
-    use State::{Ill, Unknown, Well};
+    use Change::{BecameHealthy, BecameUnhealthy};
+    use State::{Healthy, Unhealthy, Unknown};
     // Columns: previous results, next result, expected transition, expected state.
     let table: &[(&[bool], bool, Option<Change>, State)] = &[
-        (&[], true, Some(Rose), Well),
+        (&[], true, Some(BecameHealthy), Healthy),
         (&[], false, None, Unknown),
-        (&[true], true, None, Well),
-        (&[true, false], true, None, Well),
+        (&[true], true, None, Healthy),
+        (&[true, false], true, None, Healthy),
         (&[false], false, None, Unknown),
-        (&[false], true, Some(Rose), Well),
-        (&[false, false], false, Some(Fell), Ill),
-        (&[false, false, true], false, None, Well),
-        (&[true, true], true, None, Well),
-        (&[true, true, false], false, None, Well),
-        (&[true, true, false, false], true, None, Well),
-        (&[true, true, false, false, true, false, false], true, None, Well),
-        (&[true, true, false, false], false, Some(Fell), Ill),
-        (&[false, false, false], false, None, Ill),
-        (&[false, false, false], true, None, Ill),
-        (&[false, false, false, true], false, None, Ill),
-        (&[false, false, false, true], true, Some(Rose), Well),
+        (&[false], true, Some(BecameHealthy), Healthy),
+        (&[false, false], false, Some(BecameUnhealthy), Unhealthy),
+        (&[false, false, true], false, None, Healthy),
+        (&[true, true], true, None, Healthy),
+        (&[true, true, false], false, None, Healthy),
+        (&[true, true, false, false], true, None, Healthy),
+        (&[true, true, false, false, true, false, false], true, None, Healthy),
+        (&[true, true, false, false], false, Some(BecameUnhealthy), Unhealthy),
+        (&[false, false, false], false, None, Unhealthy),
+        (&[false, false, false], true, None, Unhealthy),
+        (&[false, false, false, true], false, None, Unhealthy),
+        (&[false, false, false, true], true, Some(BecameHealthy), Healthy),
     ];
     for (before, next, change, state) in table {
         let mut service = Service::new();
@@ -85,7 +86,7 @@ fn transitions() {
 fn no_hold_down_after_long_healthy_period() {
     let mut service = Service::new();
     assert_eq!(service.fall_after(64), 0);
-    assert_eq!(service.see(2, true), [(67, Change::Rose)]);
+    assert_eq!(service.see(2, true), [(67, Change::BecameHealthy)]);
 }
 
 #[test]
@@ -115,13 +116,13 @@ fn recovers_when_hold_down_ends_without_another_check() {
     for _ in 0..3 {
         service.fall_after(10);
     }
-    let end = service.health.held_until().unwrap();
+    let end = service.health.held_down_until().unwrap();
     assert_eq!(service.health.next_deadline(), None, "it has not shown yet that it is well");
     assert_eq!(service.see(15, true), []);
     assert_eq!(service.health.next_deadline(), Some(end));
     assert_eq!(service.health.tick(end - Duration::from_nanos(1)), None);
-    assert_eq!(service.health.tick(end), Some(Change::Rose));
-    assert_eq!((service.health.state(), service.health.held_until()), (State::Well, None));
+    assert_eq!(service.health.tick(end), Some(Change::BecameHealthy));
+    assert_eq!((service.health.state(), service.health.held_down_until()), (State::Healthy, None));
 }
 
 #[test]
@@ -130,7 +131,7 @@ fn failing_service_stays_unhealthy_after_hold_down() {
     service.fall_after(10);
     assert_eq!(service.see(3, true), []);
     assert_eq!(service.see(1, false), []);
-    let end = service.health.held_until().unwrap();
+    let end = service.health.held_down_until().unwrap();
     assert_eq!((service.health.next_deadline(), service.health.tick(end)), (None, None));
     assert_eq!(service.see(2, true).len(), 1);
 }
@@ -142,10 +143,10 @@ fn becomes_unhealthy_when_checks_stop_reporting() {
     let deadline = service.health.next_deadline().unwrap();
     assert_eq!(deadline, at(100 + 4 + 30));
     assert_eq!(service.health.tick(deadline - Duration::from_nanos(1)), None);
-    assert_eq!(service.health.tick(deadline), Some(Change::Fell));
+    assert_eq!(service.health.tick(deadline), Some(Change::BecameUnhealthy));
     assert_eq!(service.health.tick(at(1000)), None, "what was seen before the silence is nothing now");
     service.second = 1000;
-    assert_eq!(service.see(2, true), [(1002, Change::Rose)]);
+    assert_eq!(service.see(2, true), [(1002, Change::BecameHealthy)]);
 }
 
 #[test]
@@ -156,7 +157,7 @@ fn stale_successes_do_not_end_hold_down() {
     }
     service.see(5, true);
     assert_eq!(service.health.next_deadline(), None, "the checks would be silent by then");
-    let end = service.health.held_until().unwrap();
+    let end = service.health.held_down_until().unwrap();
     assert_eq!(service.health.tick(end), None);
 }
 
@@ -165,7 +166,7 @@ fn late_result_reports_timeout_before_recovery() {
     let mut service = Service::new();
     service.see(100, true);
     service.second = 500;
-    assert_eq!(service.see(2, true), [(501, Change::Fell), (502, Change::Rose)]);
+    assert_eq!(service.see(2, true), [(501, Change::BecameUnhealthy), (502, Change::BecameHealthy)]);
 }
 
 #[test]
@@ -174,17 +175,17 @@ fn health_state_survives_restart() {
     service.see(10, true);
     let text = serde_json::to_string(&service.health).unwrap();
     let saved: Health = serde_json::from_str(&text).unwrap();
-    service.health = saved.continued(RULES, at(200));
+    service.health = saved.resume_with(RULES, at(200));
     service.second = 200;
-    assert!(service.health.is_well());
+    assert!(service.health.is_healthy());
     assert_eq!(service.see(2, false), []);
-    assert_eq!(service.see(1, false), [(203, Change::Fell)]);
+    assert_eq!(service.see(1, false), [(203, Change::BecameUnhealthy)]);
 
     // Results from the previous check do not count towards the next transition.
     service.see(1, true);
-    service.health = service.health.clone().continued(RULES, at(204));
+    service.health = service.health.clone().resume_with(RULES, at(204));
     assert_eq!(service.see(1, true), []);
-    assert_eq!(service.see(1, true), [(206, Change::Rose)]);
+    assert_eq!(service.see(1, true), [(206, Change::BecameHealthy)]);
 }
 
 #[test]
@@ -193,11 +194,11 @@ fn extreme_values_do_not_overflow() {
     let mut health = Health::new(rules, Time(0));
     for hour in 1..3000 {
         let ok = hour % 300 != 0;
-        let change = health.checked(at(hour * 3600), ok);
-        assert!(health.held_until().is_none_or(|until| until.since(at(hour * 3600)) <= MAX_PAUSE));
-        assert!(change != Some(Change::Fell) || !ok);
+        let change = health.record_check(at(hour * 3600), ok);
+        assert!(health.held_down_until().is_none_or(|until| until.since(at(hour * 3600)) <= MAX_HOLD_DOWN));
+        assert!(change != Some(Change::BecameUnhealthy) || !ok);
     }
-    assert!(health.clone().checked(Time(u64::MAX), true).is_some() || !health.is_well());
+    assert!(health.clone().record_check(Time(u64::MAX), true).is_some() || !health.is_healthy());
 }
 
 /// A reference model of the same rules that uses the full history instead of counters. Times are in milliseconds.
@@ -224,7 +225,7 @@ impl Model {
     fn checked(&mut self, now: u64, ok: bool) -> Option<Change> {
         self.history.push(ok);
         let change = match self.changes.last().copied() {
-            Some((risen, Change::Rose)) => {
+            Some((risen, Change::BecameHealthy)) => {
                 if !self.all_of_the_last(3, false) {
                     return None;
                 }
@@ -237,16 +238,16 @@ impl Model {
                         self.strikes -= 1;
                     }
                 }
-                Change::Fell
+                Change::BecameUnhealthy
             }
             fell => {
-                let was_well = self.changes.iter().any(|(_, change)| *change == Change::Rose);
+                let was_well = self.changes.iter().any(|(_, change)| *change == Change::BecameHealthy);
                 let held = fell.is_some_and(|(at, _)| was_well && now < at + self.pause());
                 match () {
                     () if self.all_of_the_last(if fell.is_some() { 2 } else { 1 }, true) && !held => {
-                        Change::Rose
+                        Change::BecameHealthy
                     }
-                    () if fell.is_none() && self.all_of_the_last(3, false) => Change::Fell,
+                    () if fell.is_none() && self.all_of_the_last(3, false) => Change::BecameUnhealthy,
                     () => return None,
                 }
             }
@@ -266,7 +267,7 @@ proptest! {
         for (short, long, is_long) in runs {
             for _ in 0..(if is_long { long } else { short }) {
                 now += 1000;
-                prop_assert_eq!(health.checked(Time::from_millis(now), ok), model.checked(now, ok), "at {}", now);
+                prop_assert_eq!(health.record_check(Time::from_millis(now), ok), model.checked(now, ok), "at {}", now);
             }
             ok = !ok;
         }
@@ -283,20 +284,20 @@ proptest! {
             now += if gap % 7 == 0 { gap } else { gap % 1500 };
             let (time, before) = (Time::from_millis(now), health.clone());
             let change = match result {
-                Some(ok) => { seen.push(ok); health.checked(time, ok) }
+                Some(ok) => { seen.push(ok); health.record_check(time, ok) }
                 None => health.tick(time),
             };
             let last = |count: usize, ok| seen.len() >= count && seen[seen.len() - count..].iter().all(|s| *s == ok);
             match change {
-                Some(Change::Rose) => {
+                Some(Change::BecameHealthy) => {
                     let successes = if before.state() == State::Unknown { 1 } else { 2 };
-                    prop_assert!(!before.is_well() && health.is_well() && last(successes, true));
-                    prop_assert!(before.held_until().is_none_or(|until| until <= time));
+                    prop_assert!(!before.is_healthy() && health.is_healthy() && last(successes, true));
+                    prop_assert!(before.held_down_until().is_none_or(|until| until <= time));
                 }
-                Some(Change::Fell) => {
+                Some(Change::BecameUnhealthy) => {
                     let silent = time.since(before.last) >= Duration::from_secs(34);
-                    prop_assert!(health.state() == State::Ill && (last(3, false) || silent));
-                    prop_assert!(health.held_until().is_none_or(|until| until.since(time) <= MAX_PAUSE));
+                    prop_assert!(health.state() == State::Unhealthy && (last(3, false) || silent));
+                    prop_assert!(health.held_down_until().is_none_or(|until| until.since(time) <= MAX_HOLD_DOWN));
                 }
                 None => prop_assert_eq!(before.state(), health.state()),
             }

@@ -7,11 +7,11 @@ use alloc::string::String;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Action, Cause, Event, Follow, Node, Phase};
-use crate::report::{Report, WHY_MAX};
+use super::{Action, Cause, ConnectionTracking, Event, Node, Phase};
+use crate::report::{MAX_REASON_LEN, Report};
 use crate::slice_states;
 use crate::time::Time;
-use crate::view::{Cluster, DefinitionId};
+use crate::view::{Cluster, ConfigId};
 
 /// The parts of a staged config that the core needs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub struct Staged {
     /// The settings shared by all hosts.
     pub cluster: Cluster,
     /// Connection tracking settings.
-    pub follow: Follow,
+    pub follow: ConnectionTracking,
     /// Maps each service that takes over traffic to the current services that handle that traffic.
     #[serde(default)]
     pub sources: Sources,
@@ -49,24 +49,24 @@ impl Node {
         }
         let stays = service.is_none() && matches!(self.phase, Phase::Leaving(_));
         if stays {
-            self.serve_again();
+            self.cancel_leave();
         }
         self.admin_changed(stays || before != self.drained);
     }
 
     /// Records a health check result. `why` is the failure reason, or `None` if the service is healthy.
-    pub(super) fn health(&mut self, service: String, why: Option<String>) {
-        let ill = why.as_deref().map(|why| shortened(why, WHY_MAX));
-        if self.cluster.service(&service).is_none() || self.ill.get(&service) == ill.as_ref() {
+    pub(super) fn set_health(&mut self, service: String, why: Option<String>) {
+        let ill = why.as_deref().map(|why| truncate_with_ellipsis(why, MAX_REASON_LEN));
+        if self.cluster.service(&service).is_none() || self.health_failures.get(&service) == ill.as_ref() {
             return;
         }
         match ill {
-            Some(ill) => drop(self.ill.insert(service.clone(), ill)),
-            None => drop(self.ill.remove(&service)),
+            Some(ill) => drop(self.health_failures.insert(service.clone(), ill)),
+            None => drop(self.health_failures.remove(&service)),
         }
         self.view_stale = true;
-        self.outbox.tell_all();
-        self.note(Event::Health { host: None, service, ill: why });
+        self.outbox.queue_broadcast();
+        self.emit(Event::Health { host: None, service, health_failure: why });
     }
 
     pub(super) fn change_weight(&mut self, weight: u8) {
@@ -78,9 +78,9 @@ impl Node {
     fn admin_changed(&mut self, changed: bool) {
         if changed {
             self.view_stale = true;
-            self.outbox.tell_all();
+            self.outbox.queue_broadcast();
             let drained = self.drained.iter().cloned().collect();
-            self.note(Event::Commanded { host: None, weight: self.weight, drained });
+            self.emit(Event::AdminChange { host: None, weight: self.weight, drained });
         }
     }
 
@@ -92,20 +92,20 @@ impl Node {
     /// Stages a new config until all hosts have received it.
     pub(super) fn stage(&mut self, staged: Staged) {
         let before = self.staged_id();
-        self.staged = (staged.cluster.definition != self.cluster.definition).then(|| Box::new(staged));
+        self.staged = (staged.cluster.config != self.cluster.config).then(|| Box::new(staged));
         if self.staged_id() != before {
-            self.outbox.tell_all();
+            self.outbox.queue_broadcast();
         }
     }
 
-    fn staged_id(&self) -> Option<DefinitionId> {
-        self.staged.as_ref().map(|s| s.cluster.definition)
+    fn staged_id(&self) -> Option<ConfigId> {
+        self.staged.as_ref().map(|s| s.cluster.config)
     }
 
     /// Returns the staged config and the hosts that have not received it yet.
-    pub fn staged(&self) -> Option<(DefinitionId, BTreeSet<String>)> {
+    pub fn staged(&self) -> Option<(ConfigId, BTreeSet<String>)> {
         let id = self.staged_id()?;
-        let peers = self.peers.values().filter(|p| p.alive && !has(&p.report, id));
+        let peers = self.peers.values().filter(|p| p.alive && !has_config(&p.report, id));
         Some((id, peers.map(|p| p.report.host.clone()).collect()))
     }
 
@@ -114,10 +114,10 @@ impl Node {
     ///
     /// Just after we have switched, hosts with our previous config are assumed to follow even if we have not heard that
     /// from them, because the host that switched first has.
-    pub(super) fn will_agree_on_definition(&self, report: &Report) -> bool {
-        report.staged == Some(self.cluster.definition)
-            || self.staged_id() == Some(report.definition)
-            || self.left_definition.is_some_and(|(id, _)| id == report.definition)
+    pub(super) fn will_agree_on_config(&self, report: &Report) -> bool {
+        report.staged == Some(self.cluster.config)
+            || self.staged_id() == Some(report.config)
+            || self.previous_config.is_some_and(|(id, _)| id == report.config)
     }
 
     /// Switches to the staged config once every live host has it. A joining host must first finish listening, so that
@@ -125,10 +125,10 @@ impl Node {
     ///
     /// As soon as one host has switched, the others follow immediately, because its report proves that all hosts had
     /// the config.
-    pub(super) fn try_to_change(&mut self, now: Time) {
+    pub(super) fn try_apply_staged(&mut self, now: Time) {
         let Some((id, waiting)) = self.staged() else { return };
         let leads =
-            |p: &super::membership::Peer| p.alive && p.report.definition == id && p.report.state.serves();
+            |p: &super::membership::Peer| p.alive && p.report.config == id && p.report.state.is_serving();
         let all_have_it = waiting.is_empty() && self.has_listened(now);
         if !all_have_it && !self.peers.values().any(leads) {
             return;
@@ -142,7 +142,7 @@ impl Node {
             self.weight = weight;
         }
         // Peers do not follow a joining host, because it may have switched before hearing from any of them.
-        self.left_definition = self.serves().then_some((self.cluster.definition, self.last_step));
+        self.previous_config = self.serves().then_some((self.cluster.config, self.last_step));
         slice_states::inherit(&mut self.held, &staged.sources, &staged.follow.services);
         if let Some(pending) = &mut self.pending {
             slice_states::inherit(&mut pending.target, &staged.sources, &staged.follow.services);
@@ -160,27 +160,27 @@ impl Node {
             false => all || from(s).is_some_and(|f| f.is_subset(&drained)),
         };
         self.drained = staged.cluster.service_names().filter(was).cloned().collect();
-        self.ill.retain(|s, _| staged.cluster.service(s).is_some());
+        self.health_failures.retain(|s, _| staged.cluster.service(s).is_some());
         self.holds.retain(|s| staged.cluster.service(s).is_some());
         self.outbox.resize(self.cluster.hosts.len());
-        self.tables.forget();
-        self.orphans.forget_lists(self.stamp.seq + 1);
+        self.tables.clear();
+        self.orphans.clear_lists(self.stamp.seq + 1);
         self.view = None;
         self.view_stale = true;
         self.moves_stale = true;
         self.agreed = false;
-        self.outbox.tell_all();
-        self.note(Event::DefinitionChanged);
-        self.actions.push_back(Action::DefinitionInForce(staged));
+        self.outbox.queue_broadcast();
+        self.emit(Event::ConfigChanged);
+        self.actions.push_back(Action::ConfigApplied(staged));
         match after {
-            Some(_) => self.stay(),
-            None => self.leave(self.last_step, Cause::TakenOut),
+            Some(_) => self.cancel_config_leave(),
+            None => self.leave(self.last_step, Cause::Removed),
         }
     }
 }
 
 /// Truncates `text` to at most `bytes` bytes, replacing the remainder with an ellipsis.
-fn shortened(text: &str, bytes: usize) -> String {
+fn truncate_with_ellipsis(text: &str, bytes: usize) -> String {
     if text.len() <= bytes {
         return text.into();
     }
@@ -189,8 +189,8 @@ fn shortened(text: &str, bytes: usize) -> String {
     format!("{}…", &text[..end])
 }
 
-fn has(report: &Report, id: DefinitionId) -> bool {
-    report.definition == id || report.staged == Some(id)
+fn has_config(report: &Report, id: ConfigId) -> bool {
+    report.config == id || report.staged == Some(id)
 }
 
 #[cfg(test)]
@@ -199,8 +199,8 @@ mod tests {
 
     #[test]
     fn truncates_long_reason_at_char_boundary() {
-        assert_eq!(shortened("answered 503", 12), "answered 503");
-        assert_eq!(shortened("answered 5030", 12), "answered …");
-        assert_eq!(shortened("éééé", 6), "é…");
+        assert_eq!(truncate_with_ellipsis("answered 503", 12), "answered 503");
+        assert_eq!(truncate_with_ellipsis("answered 5030", 12), "answered …");
+        assert_eq!(truncate_with_ellipsis("éééé", 6), "é…");
     }
 }

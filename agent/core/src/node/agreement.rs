@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use super::{Broken, Event, Node};
 use crate::ownership::Table;
-use crate::report::{Part, Report};
+use crate::report::{Report, ServingRole};
 use crate::service::Mode;
 use crate::view::{Member, View, ViewId};
 
@@ -17,7 +17,7 @@ const TABLES_KEPT: usize = 4;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tables {
     /// The view for which the tables were last computed.
-    of: Option<ViewId>,
+    view_id: Option<ViewId>,
     kept: Vec<(Shares, BTreeMap<String, Table>)>,
 }
 
@@ -26,12 +26,12 @@ type Shares = BTreeMap<String, Member>;
 
 impl Tables {
     /// Clears the cache after a config change.
-    pub(super) fn forget(&mut self) {
-        self.of = None;
+    pub(super) fn clear(&mut self) {
+        self.view_id = None;
         self.kept.clear();
     }
 
-    pub(super) fn present(&self) -> Option<&BTreeMap<String, Table>> {
+    pub(super) fn current(&self) -> Option<&BTreeMap<String, Table>> {
         self.kept.first().map(|(_, tables)| tables)
     }
 }
@@ -47,25 +47,25 @@ impl Node {
         }
         self.view_stale = false;
         let peers = self.peers.iter().filter(|(_, p)| p.alive);
-        let same = peers.filter(|(_, p)| p.report.definition == self.cluster.definition);
+        let same = peers.filter(|(_, p)| p.report.config == self.cluster.config);
         let mut members: BTreeMap<String, Member> =
             same.map(|(name, peer)| (name.clone(), member(&peer.report))).collect();
         members.insert(self.me.clone(), self.as_member());
-        self.mark_last(&mut members);
+        self.mark_last_resort(&mut members);
         if self.view.as_ref().is_some_and(|v| v.members == members) {
             return;
         }
         let view = View::new(&self.cluster, members);
         let hosts = view.members.keys().cloned().collect();
-        self.note(Event::ViewChanged { view: view.id, hosts });
-        if !self.view_has_all() {
-            self.whole_seq = self.stamp.seq + 1;
+        self.emit(Event::ViewChanged { view: view.id, hosts });
+        if !self.view_is_complete() {
+            self.complete_view_seq = self.stamp.seq + 1;
         }
         self.view = Some(view);
         self.agreed = false;
         self.moves_stale = true;
         self.view_seq = self.stamp.seq + 1;
-        self.outbox.tell_all();
+        self.outbox.queue_broadcast();
     }
 
     /// Returns this host's entry in its own view.
@@ -73,11 +73,11 @@ impl Node {
         Member {
             incarnation: self.stamp.incarnation,
             weight: self.weight,
-            eligible: self.state().serves(),
+            eligible: self.state().is_serving(),
             drained: self.drained.clone(),
-            ill: self.ill.keys().cloned().collect(),
+            unhealthy: self.health_failures.keys().cloned().collect(),
             holds: self.holds.clone(),
-            blind: self.is_blind(),
+            no_delivery: self.has_delivery_failure(),
         }
     }
 
@@ -95,7 +95,7 @@ impl Node {
             let mine = table.owner(0) == Some(self.me.as_str());
             let accepted = self.held.get(&service.name).map_or(0, |held| held.accepted.len());
             match mine {
-                true if accepted == table.slices() => drop(holds.insert(service.name.clone())),
+                true if accepted == table.slice_count() => drop(holds.insert(service.name.clone())),
                 false if accepted == 0 => drop(holds.remove(&service.name)),
                 _ => {}
             }
@@ -103,14 +103,14 @@ impl Node {
         if holds != self.holds {
             self.holds = holds;
             self.view_stale = true;
-            self.outbox.tell_all();
+            self.outbox.queue_broadcast();
         }
     }
 
     /// Computes the tables for the current view, unless they are cached.
-    pub(super) fn settle_tables(&mut self) {
-        let Some(view) = self.view.as_ref().filter(|v| self.tables.of != Some(v.id)) else { return };
-        self.tables.of = Some(view.id);
+    pub(super) fn update_tables(&mut self) {
+        let Some(view) = self.view.as_ref().filter(|v| self.tables.view_id != Some(v.id)) else { return };
+        self.tables.view_id = Some(view.id);
         let without_incarnation =
             |(h, m): (&String, &Member)| (h.clone(), Member { incarnation: 0, ..m.clone() });
         let shares: Shares = view.members.iter().map(without_incarnation).collect();
@@ -128,30 +128,33 @@ impl Node {
     /// A host with a different config never shares our view. It must instead hold no slices and know that we do.
     pub(super) fn everyone_agrees(&self) -> bool {
         let Some(view) = &self.view else { return false };
-        let entry = self.entry();
-        !self.outsiders_serve()
+        let entry = self.view_entry_seq();
+        !self.unlisted_hosts_serve()
             && self.peers.values().filter(|p| p.alive).all(|p| {
                 let r = &p.report;
-                let same = if r.definition == self.cluster.definition {
+                let same = if r.config == self.cluster.config {
                     r.view == Some(view.id)
                 } else {
-                    r.part() != Part::Serves || self.broken(Broken::DefinitionsUnheeded)
+                    r.serving_role() != ServingRole::Serving
+                        || self.is_rule_disabled(Broken::IgnoreOtherConfigs)
                 };
-                same && p.answered >= Some(entry)
+                same && p.acked_seq >= Some(entry)
             })
     }
 
     /// Returns the sequence number that a peer must acknowledge to prove that it knows we entered the view.
-    pub(super) fn entry(&self) -> u64 {
-        if self.broken(Broken::OldAnswers) { 0 } else { self.view_seq }
+    pub(super) fn view_entry_seq(&self) -> u64 {
+        if self.is_rule_disabled(Broken::StaleAcks) { 0 } else { self.view_seq }
     }
 
     /// Returns whether our view counts as a vote, which requires it to contain every live peer that may hold slices.
-    pub(super) fn hears_nobody_outside(&self, view: &View) -> bool {
+    pub(super) fn view_covers_serving_peers(&self, view: &View) -> bool {
         let outside = |(name, peer): (&String, &super::Peer)| {
-            peer.alive && peer.report.part() == Part::Serves && !view.members.contains_key(name)
+            peer.alive
+                && peer.report.serving_role() == ServingRole::Serving
+                && !view.members.contains_key(name)
         };
-        !self.peers.iter().any(outside) || self.broken(Broken::VotesAnyway)
+        !self.peers.iter().any(outside) || self.is_rule_disabled(Broken::AlwaysVote)
     }
 }
 
@@ -160,11 +163,11 @@ pub(super) fn member(report: &Report) -> Member {
     Member {
         incarnation: report.stamp.incarnation,
         weight: report.weight,
-        eligible: report.state.serves(),
+        eligible: report.state.is_serving(),
         drained: report.drained.clone(),
-        ill: report.ill.keys().cloned().collect(),
+        unhealthy: report.health_failures.keys().cloned().collect(),
         holds: report.holds.clone(),
-        blind: report.blind,
+        no_delivery: report.no_delivery,
     }
 }
 

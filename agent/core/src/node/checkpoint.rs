@@ -13,24 +13,24 @@ use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::membership::{Known, Peer};
-use super::sight::seeing;
-use super::{Action, Broken, Event, Follow, Node, Partition, Phase};
+use super::delivery::new_delivery_health;
+use super::membership::{Peer, PeerAckState};
+use super::{Action, Broken, ConnectionTracking, Event, Node, Partition, Phase};
 use crate::report::{Claims, HostState, Report, Stamp};
 use crate::slice_states::SliceStates;
 use crate::time::{Time, Timing};
-use crate::view::{Cluster, DefinitionId, Member, View};
+use crate::view::{Cluster, ConfigId, Member, View};
 
 /// Number of report sequence numbers reserved at a time, enough for 15 minutes of heartbeats. The checkpoint stores the
 /// end of the range so that no number is reused.
-const NUMBERS: u64 = 10_000;
+const RESERVED_SEQ_NUMBERS: u64 = 10_000;
 
 /// Reason given for a service that was unhealthy when the agent was restarted.
 const BEFORE_RESTART: &str = "it was ill when the agent was restarted";
 
 /// Startup parameters of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Start {
+pub struct StartParams {
     /// Name of this host, normally one of `cluster.hosts`. A host that is not listed there has weight 0.
     pub host: String,
     /// The MAC address of the service interface.
@@ -42,7 +42,7 @@ pub struct Start {
     /// Policy for network partitions. All hosts must use the same policy, so it must be included in the config digest.
     pub partition: Partition,
     /// Connection tracking settings.
-    pub follow: Follow,
+    pub follow: ConnectionTracking,
     /// The incarnation number to use, unless an earlier incarnation is resumed. It must exceed all earlier numbers. If
     /// peers know of a higher number, the node picks one above that.
     pub incarnation: u64,
@@ -62,7 +62,8 @@ pub struct Checkpoint {
     /// Exclusive upper bound on the report sequence numbers used in this incarnation.
     pub seq_limit: u64,
     /// The config that the agent was running with.
-    pub definition: DefinitionId,
+    #[serde(rename = "definition")]
+    pub config: ConfigId,
     /// The host's weight.
     pub weight: u8,
     /// The services that the operator had drained.
@@ -70,14 +71,15 @@ pub struct Checkpoint {
     /// The members of the view, including this host.
     pub members: BTreeMap<String, Member>,
     /// Stamps of the last reports from hosts that were down, because gossip may deliver those reports again.
-    pub gone: BTreeMap<String, Stamp>,
+    #[serde(rename = "gone")]
+    pub down: BTreeMap<String, Stamp>,
     /// Slices whose connections were lost when a host failed.
     pub orphaned: Claims,
     /// When `orphaned` expires.
     pub orphaned_until: Time,
     /// The peers' acknowledgements. After a graceful restart this covers all peers. Otherwise it covers only the peers
     /// that were silent and therefore no longer limited the lease.
-    pub known: BTreeMap<String, Known>,
+    pub known: BTreeMap<String, PeerAckState>,
     /// After a graceful restart, the time since the service interface last received a frame from another host.
     /// Otherwise zero.
     #[serde(default)]
@@ -87,57 +89,58 @@ pub struct Checkpoint {
 impl Node {
     /// Returns whether this agent can continue the previous agent's incarnation.
     pub(super) fn can_resume(&self, now: Time, checkpoint: &Checkpoint, lease_until: Option<Time>) -> bool {
-        checkpoint.definition == self.cluster.definition
+        checkpoint.config == self.cluster.config
             && checkpoint.members.contains_key(&self.me)
             && lease_until.is_some_and(|until| until > now)
-            && !self.broken(Broken::NoGuards)
+            && !self.is_rule_disabled(Broken::NoGuards)
     }
 
     /// Continues the previous agent's incarnation.
     pub(super) fn resume_from(&mut self, now: Time, checkpoint: Checkpoint, lease_until: Option<Time>) {
-        let Checkpoint { incarnation, seq_limit, weight, drained, members, gone, known, .. } = checkpoint;
+        let Checkpoint { incarnation, seq_limit, weight, drained, members, down, known, .. } = checkpoint;
         self.orphans.resume(seq_limit, checkpoint.orphaned, checkpoint.orphaned_until);
         self.stamp = Stamp { incarnation, seq: seq_limit };
         self.phase = Phase::Serving;
         self.weight = weight;
         self.drained = drained;
         if let Some(me) = members.get(&self.me) {
-            self.ill = me.ill.iter().map(|service| (service.clone(), BEFORE_RESTART.into())).collect();
+            self.health_failures =
+                me.unhealthy.iter().map(|service| (service.clone(), BEFORE_RESTART.into())).collect();
             self.holds = me.holds.clone();
-            self.seeing = seeing(self.timing.heartbeat, me.blind, now);
+            self.delivery_health = new_delivery_health(self.timing.heartbeat, me.no_delivery, now);
         }
         (self.lease.granted, self.lease.confirmed) = (lease_until, lease_until);
-        self.deaf = false;
-        self.ears = now - checkpoint.no_frame;
-        self.connections.settled(now, &self.held);
+        self.isolated = false;
+        self.last_frame = now - checkpoint.no_frame;
+        self.connections.update_from_kernel(now, &self.held);
         for (name, member) in members.iter().filter(|(name, _)| **name != self.me) {
             let known = known.get(name).copied();
-            let report = Arc::new(self.stand_in(name, member, known.unwrap_or_default().heard));
+            let report = Arc::new(self.placeholder_report(name, member, known.unwrap_or_default().heard));
             self.peers.insert(name.clone(), Peer::from_checkpoint(now, report, true, known));
         }
-        for (name, stamp) in gone {
-            let report = Report::plain(name.clone(), stamp, self.cluster.definition, HostState::Left);
-            let known = self.long_ago();
+        for (name, stamp) in down {
+            let report = Report::minimal(name.clone(), stamp, self.cluster.config, HostState::Left);
+            let known = self.expired_ack();
             self.peers.insert(name, Peer::from_checkpoint(now, Arc::new(report), false, known));
         }
-        (self.view_seq, self.whole_seq) = (seq_limit + 1, seq_limit + 1);
+        (self.view_seq, self.complete_view_seq) = (seq_limit + 1, seq_limit + 1);
         // The previous agent may have been in contact with a majority until just now.
         self.majority_heard = now;
         if members.len() < self.cluster.hosts.len() {
             self.checkpoint_unproven_until = Some(now + self.timing.expiry());
         }
         self.view = Some(View::new(&self.cluster, members));
-        self.settle_tables();
+        self.update_tables();
         self.view_stale = true;
-        self.outbox.tell_all();
-        self.note(Event::Resumed { incarnation });
+        self.outbox.queue_broadcast();
+        self.emit(Event::Resumed { incarnation });
     }
 
     /// Returns whether a host may be serving that is missing from the checkpoint, because it joined while no checkpoint
     /// could be written. After one expiry period, either that host has been heard from or its lease has expired.
     pub(super) fn may_have_missed_a_join(&mut self, now: Time) -> bool {
         self.checkpoint_unproven_until.take_if(|until| now >= *until);
-        self.checkpoint_unproven_until.is_some() && !self.view_has_all()
+        self.checkpoint_unproven_until.is_some() && !self.view_is_complete()
     }
 
     /// Returns whether this agent resumed a previous agent's incarnation and sent its first report within the last
@@ -145,20 +148,29 @@ impl Node {
     pub(super) fn has_resumed_within(&self, time: Duration) -> bool {
         let first = self.lease.first.unwrap_or(self.stamp.seq);
         // Only a resumed agent starts above the sequence numbers reserved by a checkpoint.
-        first >= NUMBERS && self.lease.time_of(first).is_none_or(|at| self.last_step.since(at) < time)
+        first >= RESERVED_SEQ_NUMBERS
+            && self.lease.time_of(first).is_none_or(|at| self.last_step.since(at) < time)
     }
 
     /// Builds a placeholder report for a member of the checkpoint's view. It contains nothing that decisions depend on.
-    fn stand_in(&self, host: &str, member: &Member, heard: Stamp) -> Report {
+    fn placeholder_report(&self, host: &str, member: &Member, heard: Stamp) -> Report {
         let state = if member.eligible { HostState::Serving } else { HostState::Leaving };
         let stamp = heard.max(Stamp { incarnation: member.incarnation, seq: 0 });
-        let plain = Report::plain(host.into(), stamp, self.cluster.definition, state);
-        let ill = member.ill.iter().map(|service| (service.clone(), String::new())).collect();
+        let plain = Report::minimal(host.into(), stamp, self.cluster.config, state);
+        let health_failures =
+            member.unhealthy.iter().map(|service| (service.clone(), String::new())).collect();
         let (drained, holds) = (member.drained.clone(), member.holds.clone());
-        Report { weight: member.weight, drained, ill, holds, blind: member.blind, ..plain }
+        Report {
+            weight: member.weight,
+            drained,
+            health_failures,
+            holds,
+            no_delivery: member.no_delivery,
+            ..plain
+        }
     }
 
-    fn gone(&self) -> BTreeMap<String, Stamp> {
+    fn down_peers(&self) -> BTreeMap<String, Stamp> {
         let gone = self.peers.iter().filter(|(_, p)| !p.alive);
         gone.map(|(name, p)| (name.clone(), p.stamp)).collect()
     }
@@ -167,7 +179,7 @@ impl Node {
     pub(super) fn save_checkpoint(&mut self) {
         // Just after a config change, there may be live hosts outside the view, which the next agent would miss.
         let view =
-            self.view.as_ref().filter(|v| self.phase == Phase::Serving && self.hears_nobody_outside(v));
+            self.view.as_ref().filter(|v| self.phase == Phase::Serving && self.view_covers_serving_peers(v));
         let Some(view) = view else {
             if self.saved_checkpoint.take().is_some() {
                 self.actions.push_back(Action::SaveCheckpoint(None));
@@ -177,13 +189,13 @@ impl Node {
         if let Some(known) = &self.saved_checkpoint
             && known.incarnation == self.stamp.incarnation
             && known.seq_limit > self.stamp.seq
-            && known.definition == self.cluster.definition
+            && known.config == self.cluster.config
             && known.weight == self.weight
             && known.drained == self.drained
             && known.members == view.members
             && known.orphaned == *self.orphans.slices()
             && known.orphaned_until == self.orphans.until()
-            && known.known == self.silent()
+            && known.known == self.silent_peers()
         {
             return;
         }
@@ -200,42 +212,46 @@ impl Node {
     /// Returns the checkpoint for an immediate restart: the saved checkpoint plus the peers' acknowledgements.
     pub fn checkpoint(&self) -> Option<Box<Checkpoint>> {
         let checkpoint = self.saved_checkpoint.clone()?;
-        Some(if self.broken(Broken::RestartForgets) { checkpoint } else { self.with_answers(checkpoint) })
+        Some(if self.is_rule_disabled(Broken::RestartLosesAcks) {
+            checkpoint
+        } else {
+            self.with_acks(checkpoint)
+        })
     }
 
     /// Returns the checkpoint for an agent that comes back after a leave in which no other host took over.
-    pub(super) fn checkpoint_of_leave(&self) -> Option<Box<Checkpoint>> {
-        let view = self.view.as_ref().filter(|view| self.hears_nobody_outside(view))?;
-        Some(self.with_answers(Box::new(self.new_checkpoint(view))))
+    pub(super) fn checkpoint_after_leave(&self) -> Option<Box<Checkpoint>> {
+        let view = self.view.as_ref().filter(|view| self.view_covers_serving_peers(view))?;
+        Some(self.with_acks(Box::new(self.new_checkpoint(view))))
     }
 
-    fn with_answers(&self, mut checkpoint: Box<Checkpoint>) -> Box<Checkpoint> {
+    fn with_acks(&self, mut checkpoint: Box<Checkpoint>) -> Box<Checkpoint> {
         checkpoint.known = self
             .peers
             .iter()
             .filter(|(_, p)| p.alive)
             .filter_map(|(name, p)| {
-                let (silent, heard) = (self.last_step.since(p.heard), p.answer());
-                let known = Known { basis: p.basis?, constant_since: p.constant_since, silent, heard };
+                let (silent, heard) = (self.last_step.since(p.heard), p.ack());
+                let known = PeerAckState { basis: p.basis?, constant_since: p.constant_since, silent, heard };
                 Some((name.clone(), known))
             })
             .collect();
-        checkpoint.no_frame = self.last_step.since(self.ears);
+        checkpoint.no_frame = self.last_step.since(self.last_frame);
         checkpoint
     }
 
     fn new_checkpoint(&self, view: &View) -> Checkpoint {
         Checkpoint {
             incarnation: self.stamp.incarnation,
-            seq_limit: self.stamp.seq + NUMBERS,
-            definition: self.cluster.definition,
+            seq_limit: self.stamp.seq + RESERVED_SEQ_NUMBERS,
+            config: self.cluster.config,
             weight: self.weight,
             drained: self.drained.clone(),
             members: view.members.clone(),
-            gone: self.gone(),
+            down: self.down_peers(),
             orphaned: self.orphans.slices().clone(),
             orphaned_until: self.orphans.until(),
-            known: self.silent(),
+            known: self.silent_peers(),
             no_frame: Duration::ZERO,
         }
     }
@@ -245,18 +261,22 @@ impl Node {
     /// The next agent must not ignore them, because it may hear again from one that has taken over. The time of their
     /// acknowledgements no longer matters. The next agent acknowledges their last reports again, so that they can tell
     /// when it will declare them down.
-    fn silent(&self) -> BTreeMap<String, Known> {
-        let is_silent = |p: &Peer| p.alive && self.last_step.since(p.heard) >= self.timing.silence();
+    fn silent_peers(&self) -> BTreeMap<String, PeerAckState> {
+        let is_silent = |p: &Peer| p.alive && self.last_step.since(p.heard) >= self.timing.silence_timeout();
         let silent = self.peers.iter().filter(|(_, p)| is_silent(p));
-        let known = |p: &Peer| Some(Known { heard: p.answer(), ..self.long_ago()? });
+        let known = |p: &Peer| Some(PeerAckState { heard: p.ack(), ..self.expired_ack()? });
         silent.filter_map(|(name, p)| Some((name.clone(), known(p)?))).collect()
     }
 
     /// Returns the record for a peer whose acknowledgements are too old to limit a lease.
-    fn long_ago(&self) -> Option<Known> {
+    fn expired_ack(&self) -> Option<PeerAckState> {
         let never = Time::default();
-        let known =
-            Known { basis: never, constant_since: never, silent: self.timing.silence(), ..Known::default() };
-        Some(known).filter(|_| !self.broken(Broken::SilenceForgotten))
+        let known = PeerAckState {
+            basis: never,
+            constant_since: never,
+            silent: self.timing.silence_timeout(),
+            ..PeerAckState::default()
+        };
+        Some(known).filter(|_| !self.is_rule_disabled(Broken::CheckpointOmitsSilentPeers))
     }
 }

@@ -8,7 +8,7 @@ use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::Node;
-use crate::report::{Claims, Left, of};
+use crate::report::{Claims, RemainingConnections, service_slices};
 use crate::slice_states::SliceStates;
 use crate::time::Time;
 use crate::view::Cluster;
@@ -16,7 +16,7 @@ use crate::view::Cluster;
 /// Specifies which services have their connections tracked, and for how long.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Recorded", into = "Recorded")]
-pub struct Follow {
+pub struct ConnectionTracking {
     /// The services whose connections are tracked by the kernel. Slices of other services move immediately.
     pub services: BTreeSet<String>,
     /// The subset of services whose datagram sessions are treated like connections. A datagram does not indicate
@@ -26,10 +26,10 @@ pub struct Follow {
     pub drain_timeout: Duration,
 }
 
-/// The representation of [`Follow`] in recordings, whose format has no room for another field.
+/// The representation of [`ConnectionTracking`] in recordings, whose format has no room for another field.
 #[derive(Serialize, Deserialize)]
 struct Recorded {
-    /// The service names. Those in [`Follow::sessions`] appear a second time, prefixed with [`SESSIONS`].
+    /// The service names. Those in [`ConnectionTracking::sessions`] appear a second time, prefixed with [`SESSIONS`].
     services: BTreeSet<String>,
     drain_timeout: Duration,
 }
@@ -37,21 +37,21 @@ struct Recorded {
 /// A prefix character that never occurs in a service name.
 const SESSIONS: char = '~';
 
-impl From<Follow> for Recorded {
-    fn from(follow: Follow) -> Self {
-        let Follow { mut services, sessions, drain_timeout } = follow;
+impl From<ConnectionTracking> for Recorded {
+    fn from(follow: ConnectionTracking) -> Self {
+        let ConnectionTracking { mut services, sessions, drain_timeout } = follow;
         services.extend(sessions.iter().map(|service| format!("{SESSIONS}{service}")));
         Recorded { services, drain_timeout }
     }
 }
 
-impl From<Recorded> for Follow {
+impl From<Recorded> for ConnectionTracking {
     fn from(recorded: Recorded) -> Self {
         let (sessions, services) =
             recorded.services.into_iter().partition(|name: &String| name.starts_with(SESSIONS));
         let sessions: BTreeSet<String> = sessions;
         let sessions = sessions.iter().map(|name| name[SESSIONS.len_utf8()..].into()).collect();
-        Follow { services, sessions, drain_timeout: recorded.drain_timeout }
+        ConnectionTracking { services, sessions, drain_timeout: recorded.drain_timeout }
     }
 }
 
@@ -63,37 +63,38 @@ pub struct ConntrackScan {
     /// Slices that have open connections, whether they are owned by this host or by another.
     pub alive: Claims,
     /// The connections that remain in moved slices.
-    pub left: Left,
+    pub left: RemainingConnections,
 }
 
 /// State of this host's connections.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Connections {
-    pub(super) follow: Follow,
+    pub(super) follow: ConnectionTracking,
     /// For each service and slice, the time since which the kernel has accepted only established connections.
     since: BTreeMap<String, BTreeMap<u32, Time>>,
     /// Slices that accept only established connections and have none left.
     pub(super) ended: Claims,
-    pub(super) left: Left,
+    pub(super) left: RemainingConnections,
 }
 
 impl Connections {
-    pub(super) fn new(follow: Follow) -> Self {
+    pub(super) fn new(follow: ConnectionTracking) -> Self {
         Connections { follow, ..Connections::default() }
     }
 
-    pub(super) fn follows(&self, service: &str) -> bool {
+    pub(super) fn is_tracked(&self, service: &str) -> bool {
         self.follow.services.contains(service)
     }
 
     /// Updates the state after the kernel has applied new slice states.
-    pub(super) fn settled(&mut self, now: Time, held: &SliceStates) {
+    pub(super) fn update_from_kernel(&mut self, now: Time, held: &SliceStates) {
         self.since.retain(|service, _| held.contains_key(service));
         self.ended.clear();
         for (service, held) in held {
             // A slice that still receives relayed new flows cannot finish draining, but one that is relayed to another
             // host can.
-            let closed = held.moving.or(&held.all_relaying()).minus(&held.accepted).minus(&held.incoming);
+            let closed =
+                held.moving.union(&held.all_relaying()).difference(&held.accepted).difference(&held.incoming);
             let since = self.since.entry(service.clone()).or_default();
             since.retain(|&slice, _| closed.contains(slice));
             for slice in closed.iter() {
@@ -101,26 +102,26 @@ impl Connections {
             }
         }
         if self.since.values().all(BTreeMap::is_empty) {
-            self.left = Left::default();
+            self.left = RemainingConnections::default();
         }
     }
 
     /// Applies a scan result and returns whether any slice finished draining.
-    fn scanned(&mut self, scan: &ConntrackScan, cluster: &Cluster) -> bool {
+    fn handle_scan(&mut self, scan: &ConntrackScan, cluster: &Cluster) -> bool {
         self.left = scan.left;
-        let lives = |service: &str, slice| of(&scan.alive, service).contains(slice);
+        let lives = |service: &str, slice| service_slices(&scan.alive, service).contains(slice);
         // A host may open connections for one service, such as data transfers, as long as a client is connected to a
         // linked service.
         let goes_on = |service: &str, slice| {
             let companions =
-                cluster.service(service).into_iter().flat_map(|service| cluster.companions(service));
+                cluster.service(service).into_iter().flat_map(|service| cluster.linked_services(service));
             lives(service, slice) || companions.into_iter().any(|companion| lives(&companion.name, slice))
         };
         self.end(|service, slice, since| since < scan.at && !goes_on(service, slice))
     }
 
     /// Ends slices that have exceeded the drain timeout, and returns whether there were any.
-    pub(super) fn forget(&mut self, now: Time) -> bool {
+    pub(super) fn expire(&mut self, now: Time) -> bool {
         let drain_timeout = self.follow.drain_timeout;
         self.end(|_, _, since| now.since(since) >= drain_timeout)
     }
@@ -139,7 +140,7 @@ impl Connections {
     /// Returns when the next slice reaches the drain timeout.
     pub(super) fn deadline(&self) -> Option<Time> {
         let open = self.since.iter().flat_map(|(service, since)| {
-            let ended = of(&self.ended, service);
+            let ended = service_slices(&self.ended, service);
             since.iter().filter(move |&(&slice, _)| !ended.contains(slice))
         });
         open.map(|(_, &at)| at + self.follow.drain_timeout).min()
@@ -150,16 +151,16 @@ impl Node {
     /// Returns the slices that accept only established connections, each with the time when it entered that state.
     /// While there are any, the caller should scan conntrack periodically and pass in the result
     /// ([`super::Input::Scanned`]).
-    pub fn moving(&self) -> &BTreeMap<String, BTreeMap<u32, Time>> {
+    pub fn moving_slices(&self) -> &BTreeMap<String, BTreeMap<u32, Time>> {
         &self.connections.since
     }
 
     /// Handles the result of a conntrack scan.
-    pub(super) fn scanned(&mut self, scan: &ConntrackScan) {
+    pub(super) fn handle_scan(&mut self, scan: &ConntrackScan) {
         let before = self.connections.left;
-        self.moves_stale |= self.connections.scanned(scan, &self.cluster);
+        self.moves_stale |= self.connections.handle_scan(scan, &self.cluster);
         if (before.connections == 0) != (scan.left.connections == 0) {
-            self.outbox.tell_all();
+            self.outbox.queue_broadcast();
         }
     }
 }

@@ -29,14 +29,16 @@ pub enum Event {
         incarnation: u64,
     },
     /// A host has been silent for longer than its lease can last.
-    HostGone {
+    #[serde(rename = "host_gone")]
+    HostDown {
         /// The host's name.
         host: String,
         /// Time since its last report.
         silent_ms: u64,
     },
     /// A peer reported that it is isolated from all other hosts and holds no slices.
-    HostDeaf {
+    #[serde(rename = "host_deaf")]
+    HostIsolated {
         /// The host's name.
         host: String,
     },
@@ -70,15 +72,19 @@ pub enum Event {
     },
     /// The lease expired because the peers did not acknowledge our heartbeats in time. The kernel has stopped accepting
     /// traffic on its own.
-    LeaseLapsed,
+    #[serde(rename = "lease_lapsed")]
+    LeaseExpired,
     /// The peers acknowledged our heartbeats, but the lease renewals did not reach the kernel in time, so it has
     /// stopped accepting traffic.
-    Unrenewed,
+    #[serde(rename = "unrenewed")]
+    RenewalFailed,
     /// The service interface has received no frames from other hosts for too long. This host is rejoining.
-    Deaf,
+    #[serde(rename = "deaf")]
+    Isolated,
     /// Too few peers acknowledge this host, and machines outside the cluster do not reply either. This host is
     /// rejoining.
-    Unanswered,
+    #[serde(rename = "unanswered")]
+    Unreachable,
     /// A larger group of hosts is serving with a different config. This host is rejoining.
     Outvoted {
         /// The hosts in that group.
@@ -90,7 +96,8 @@ pub enum Event {
         hosts: Vec<String>,
     },
     /// A report was received with our host name and a later incarnation.
-    NameHeard {
+    #[serde(rename = "name_heard")]
+    DuplicateName {
         /// The incarnation in that report.
         incarnation: u64,
     },
@@ -100,7 +107,8 @@ pub enum Event {
         incarnation: u64,
     },
     /// An operator changed a host's weight or its set of drained services.
-    Commanded {
+    #[serde(rename = "commanded")]
+    AdminChange {
         /// The affected host, or `None` for this host.
         host: Option<String>,
         /// The new weight.
@@ -115,7 +123,8 @@ pub enum Event {
         /// The service.
         service: String,
         /// The reason why the service is unhealthy, or `None` if it is healthy.
-        ill: Option<String>,
+        #[serde(rename = "ill")]
+        health_failure: Option<String>,
     },
     /// A host is handing over its slices in order to leave the cluster.
     Leaving {
@@ -123,7 +132,8 @@ pub enum Event {
         host: Option<String>,
     },
     /// A host cancelled its leave.
-    Stays {
+    #[serde(rename = "stays")]
+    LeaveCancelled {
         /// The affected host, or `None` for this host.
         host: Option<String>,
     },
@@ -133,12 +143,15 @@ pub enum Event {
         host: Option<String>,
     },
     /// This host stopped receiving VIP traffic, or started receiving it again.
-    Sight {
+    #[serde(rename = "sight")]
+    DeliveryChanged {
         /// Whether the host receives no VIP traffic.
-        blind: bool,
+        #[serde(rename = "blind")]
+        no_delivery: bool,
     },
     /// All hosts have received the new config, and it is now in effect.
-    DefinitionChanged,
+    #[serde(rename = "definition_changed")]
+    ConfigChanged,
 }
 
 /// The reason why a host that is able to serve is not serving.
@@ -156,7 +169,8 @@ pub enum HoldReason {
         hosts: Vec<String>,
     },
     /// These hosts are running with a different config.
-    Definition {
+    #[serde(rename = "definition")]
+    Config {
         /// Names of the hosts.
         hosts: Vec<String>,
     },
@@ -178,7 +192,8 @@ pub enum HoldReason {
     /// The service interface has no carrier.
     NoLink,
     /// The service interface has received no frames from other hosts.
-    Deaf,
+    #[serde(rename = "deaf")]
+    Isolated,
     /// Another machine is using our host name.
     NameTaken,
     /// Another machine replies to probes for a VIP, and this host knows of no serving host in its own cluster.
@@ -187,5 +202,6 @@ pub enum HoldReason {
         mac: [u8; 6],
     },
     /// This host is held down because it had connectivity problems and has not been stable for long enough.
-    Aside,
+    #[serde(rename = "aside")]
+    HeldDown,
 }

@@ -14,14 +14,14 @@ use core::time::Duration;
 use serde::Serialize;
 
 use super::{Action, Broken, Change, Event, Node, Phase};
-use crate::report::{Claims, Report, of};
+use crate::report::{Claims, Report, service_slices};
 use crate::slice_states::{self, ServiceSlices, SliceStates};
 use crate::slices::SliceSet;
 use crate::time::Time;
 
 /// How long the old owner keeps relaying a slice after the new owner has acquired it.
 ///
-/// The new owner's kernel remembers relayed packets for the same time (`onemac_rules::RELAYED_FOR`). Without the relay,
+/// The new owner's kernel remembers relayed packets for the same time (`onemac_rules::RELAYED_RETENTION`). Without the relay,
 /// it would mistake another packet with the same leading bytes for a duplicate.
 const RELAY_TAIL: Duration = Duration::from_millis(100);
 
@@ -41,7 +41,7 @@ pub(super) struct Pending {
 
 /// The slices of one service, as reported by the live peers.
 #[derive(Default)]
-struct Others {
+struct PeerSlices {
     claims: SliceSet,
     /// Slices that peers relay to a third host. These count as claimed by that host.
     relayed_elsewhere: SliceSet,
@@ -53,30 +53,32 @@ struct Others {
 
 impl Node {
     /// Handles the result of a kernel change.
-    pub(super) fn committed(&mut self, now: Time, change: u64, ok: bool) {
+    pub(super) fn handle_commit(&mut self, now: Time, change: u64, ok: bool) {
         if self.pending.as_ref().is_none_or(|p| p.id != change) {
             return;
         }
         let Some(done) = self.pending.take() else { return };
         self.moves_stale = true;
         if !ok {
-            self.note(Event::KernelRefused);
+            self.emit(Event::KernelRefused);
             self.refused = true;
             self.retry_at = Some(now + self.timing.heartbeat);
             return;
         }
         self.held = done.target;
-        self.ready = slice_states::pick(&self.held, |h| h.incoming.clone());
-        let relaying = slice_states::pick(&self.held, ServiceSlices::all_relaying);
-        self.handed.iter_mut().for_each(|(service, handed)| *handed = handed.and(of(&relaying, service)));
-        self.connections.settled(now, &self.held);
+        self.ready = slice_states::select_per_service(&self.held, |h| h.incoming.clone());
+        let relaying = slice_states::select_per_service(&self.held, ServiceSlices::all_relaying);
+        self.handed
+            .iter_mut()
+            .for_each(|(service, handed)| *handed = handed.intersection(service_slices(&relaying, service)));
+        self.connections.update_from_kernel(now, &self.held);
         if self.phase == Phase::Starting {
-            self.listen(now);
+            self.start_listening(now);
         } else if done.acquired + done.released > 0 {
             let owned = self.held.values().map(|h| h.accepted.len()).sum();
-            self.note(Event::SlicesMoved { acquired: done.acquired, released: done.released, owned });
+            self.emit(Event::SlicesMoved { acquired: done.acquired, released: done.released, owned });
         }
-        self.outbox.tell_all();
+        self.outbox.queue_broadcast();
     }
 
     /// Retries a change that the kernel rejected.
@@ -84,14 +86,14 @@ impl Node {
         if self.retry_at.is_some_and(|t| now >= t) {
             self.retry_at = None;
             if self.phase == Phase::Starting {
-                self.apply(self.only_connections());
+                self.apply(self.connections_only_states());
             }
         }
     }
 
     /// Returns how long the old owner keeps a slice while the new owner prepares. Waiting only affects load balance. A
     /// host that is blocked by a stale report can acquire the slice one expiry period later.
-    fn patience(&self) -> Duration {
+    fn handover_timeout(&self) -> Duration {
         let slices = self.cluster.services.len() as u32 * self.cluster.slices;
         self.expiry() * 3 / 2 + PER_SLICE * slices.saturating_sub(QUICK_SLICES)
     }
@@ -100,31 +102,31 @@ impl Node {
     /// counts while it is `backed` by the acknowledgements that justify our lease.
     pub(super) fn hand_over(&mut self, now: Time, view_lasts: bool, backed: bool) {
         self.retry(now);
-        let agreed = self.everyone_agrees() && backed || self.broken(Broken::NoAgreement);
+        let agreed = self.everyone_agrees() && backed || self.is_rule_disabled(Broken::NoAgreement);
         if agreed {
-            self.note_consensus();
+            self.record_consensus();
         }
         if agreed != self.agreed {
             self.agreed = agreed;
             self.moves_stale = true;
             if let Some(view) = self.view.as_ref().filter(|_| agreed) {
                 let view = view.id;
-                self.patient_until = Some(now + self.patience());
-                self.forget_lists_of_the_dead();
-                self.note(Event::Agreed { view });
+                self.handover_deadline = Some(now + self.handover_timeout());
+                self.clear_lists_from_down_hosts();
+                self.emit(Event::Agreed { view });
             }
         }
-        if self.patient_until.is_some_and(|t| now >= t) {
-            self.patient_until = None;
+        if self.handover_deadline.is_some_and(|t| now >= t) {
+            self.handover_deadline = None;
             self.moves_stale = true;
         }
-        self.moves_stale |= self.connections.forget(now);
+        self.moves_stale |= self.connections.expire(now);
         self.moves_stale |= self.has_resumed_within(self.timing.lease)
             && self.held.values().any(|held| !held.shared.is_empty());
         self.record_sessions(now);
         self.end_relays(now);
         if self.serves() && (agreed || view_lasts) {
-            self.settle_tables();
+            self.update_tables();
         }
         if !self.moves_stale || self.pending.is_some() || self.retry_at.is_some() {
             return;
@@ -135,19 +137,19 @@ impl Node {
         let target: SliceStates = services.map(|s| (s.clone(), self.target(s, may_acquire))).collect();
         if self.refused || target != self.held {
             self.apply(target);
-        } else if self.agreed && self.gives_nothing_away() {
+        } else if self.agreed && self.keeps_all_slices() {
             // No slice is waiting for a new owner, and none will be until the next agreement.
-            self.patient_until = None;
+            self.handover_deadline = None;
         }
-        self.ask_for_lists(now);
+        self.request_lists(now);
     }
 
     /// Returns whether every live host has reported its connections.
     ///
     /// After a restart the agent only knows the hosts in its view. A leaving host may have connections without being
     /// one of them.
-    pub(super) fn knows_all_movers(&self) -> bool {
-        self.agreed && !self.has_resumed_within(self.timing.silence())
+    pub(super) fn has_all_connection_reports(&self) -> bool {
+        self.agreed && !self.has_resumed_within(self.timing.silence_timeout())
     }
 
     /// Stops relaying slices [`RELAY_TAIL`] after their new owner has acquired them.
@@ -162,61 +164,71 @@ impl Node {
     }
 
     /// Returns whether slices are still being relayed after their new owner has acquired them.
-    fn relays_on(&self) -> bool {
+    fn in_relay_tail(&self) -> bool {
         self.relay_until.is_some_and(|until| self.last_step < until)
     }
 
     /// Records which of our relayed slices another host now claims. This host makes no further decisions about them.
-    pub(super) fn note_takers(&mut self, report: &Report) {
+    pub(super) fn record_handed_over(&mut self, report: &Report) {
         for (service, held) in &self.held {
-            let taken = held.all_relaying().and(of(&report.claims, service));
+            let taken = held.all_relaying().intersection(service_slices(&report.claims, service));
             if !taken.is_empty() {
-                self.handed.entry(service.clone()).or_default().add(&taken);
+                self.handed.entry(service.clone()).or_default().union_with(&taken);
             }
         }
     }
 
     fn handed(&self, service: &str) -> SliceSet {
-        if self.broken(Broken::HandedForgotten) { SliceSet::new() } else { of(&self.handed, service).clone() }
+        if self.is_rule_disabled(Broken::ForgetHandedOver) {
+            SliceSet::new()
+        } else {
+            service_slices(&self.handed, service).clone()
+        }
     }
 
     /// Computes the desired slice states for `service`.
     pub(super) fn target(&self, service: &str, may_acquire: bool) -> ServiceSlices {
         let none = ServiceSlices::default();
         let held = self.held.get(service).unwrap_or(&none);
-        let others = self.others(service);
+        let others = self.peer_slices(service);
         // Immediately release any slice that another host also serves, even if it is assigned to us. Two owners are
         // worse than none, and the next agreement resolves the conflict.
-        let served = others.claims.or(&others.relayed_elsewhere);
-        let accepted = if self.yields() { SliceSet::new() } else { held.accepted.minus(&served) };
+        let served = others.claims.union(&others.relayed_elsewhere);
+        let accepted = if self.yields() { SliceSet::new() } else { held.accepted.difference(&served) };
         let mut next = ServiceSlices { accepted, ..ServiceSlices::default() };
         // Packets that another host relays to us must be accepted. Until all hosts agree, a peer may start relaying
         // because we reported that we were ready.
         next.incoming = held.incoming.clone();
         if self.agreed {
-            next.incoming = next.incoming.and(&others.relayed_to_us);
-            let mine = self.mine(service);
-            let free = mine.minus(&served);
-            let leaving = next.accepted.minus(&mine);
-            next.accepted = if may_acquire { free } else { next.accepted.and(&mine) };
-            self.send_off(service, &leaving, held, &others.claims, &mut next);
+            next.incoming = next.incoming.intersection(&others.relayed_to_us);
+            let mine = self.assigned_slices(service);
+            let free = mine.difference(&served);
+            let leaving = next.accepted.difference(&mine);
+            next.accepted = if may_acquire { free } else { next.accepted.intersection(&mine) };
+            self.release_or_relay(service, &leaving, held, &others.claims, &mut next);
             if may_acquire {
-                next.incoming = next.incoming.or(&mine.and(&served));
+                next.incoming = next.incoming.union(&mine.intersection(&served));
             }
         }
         self.keep_relaying(service, held, &mut next);
         // While we relay a slice, we also forward the packets that another host relays to us for it.
-        next.incoming = next.incoming.minus(&next.accepted).minus(&next.all_relaying());
-        next.taking = next.accepted.and(&others.relayed_to_us);
-        if self.connections.follows(service) {
-            let shared = if self.knows_all_movers() { others.moving } else { others.moving.or(&held.shared) };
-            if !self.broken(Broken::ResetsAll) {
-                next.shared = next.accepted.and(&shared);
-                next.heir = self.heir(service, &next.shared.minus(&next.taking));
-                next.listed = self.lists_for(service, &next.heir);
+        next.incoming = next.incoming.difference(&next.accepted).difference(&next.all_relaying());
+        next.taking = next.accepted.intersection(&others.relayed_to_us);
+        if self.connections.is_tracked(service) {
+            let shared = if self.has_all_connection_reports() {
+                others.moving
+            } else {
+                others.moving.union(&held.shared)
+            };
+            if !self.is_rule_disabled(Broken::ResetsAll) {
+                next.shared = next.accepted.intersection(&shared);
+                next.successor = self.successor_slices(service, &next.shared.difference(&next.taking));
+                next.listed = self.lists_for(service, &next.successor);
             }
-            let lived_here = held.accepted.or(&held.connections());
-            next.moving = lived_here.minus(&next.accepted).minus(of(&self.connections.ended, service));
+            let lived_here = held.accepted.union(&held.connection_only_slices());
+            next.moving = lived_here
+                .difference(&next.accepted)
+                .difference(service_slices(&self.connections.ended, service));
         }
         next
     }
@@ -226,7 +238,7 @@ impl Node {
     ///
     /// This includes slices that we relay and that no host claims, because the agreement shows that the relay target
     /// will no longer acquire them.
-    fn send_off(
+    fn release_or_relay(
         &self,
         service: &str,
         leaving: &SliceSet,
@@ -234,17 +246,17 @@ impl Node {
         claimed: &SliceSet,
         next: &mut ServiceSlices,
     ) {
-        let undecided = held.all_relaying().minus(&held.accepted).minus(&self.handed(service));
-        let all = leaving.or(&undecided.minus(claimed).minus(&next.accepted));
+        let undecided = held.all_relaying().difference(&held.accepted).difference(&self.handed(service));
+        let all = leaving.union(&undecided.difference(claimed).difference(&next.accepted));
         let Some(table) = self.table(service).filter(|_| !all.is_empty()) else { return };
         for slice in all.iter() {
             let Some(owner) = table.owner(slice).and_then(|name| self.peers.get(name)) else { continue };
             if !owner.alive {
                 continue;
             }
-            if of(&owner.report.ready, service).contains(slice) {
+            if service_slices(&owner.report.ready, service).contains(slice) {
                 next.relaying.entry(owner.report.host.clone()).or_default().insert(slice);
-            } else if self.patient_until.is_some() && leaving.contains(slice) {
+            } else if self.handover_deadline.is_some() && leaving.contains(slice) {
                 next.accepted.insert(slice);
             }
         }
@@ -252,17 +264,20 @@ impl Node {
 
     /// Keeps relaying to hosts that are ready, until the view assigns the slice to a different owner.
     fn keep_relaying(&self, service: &str, held: &ServiceSlices, next: &mut ServiceSlices) {
-        let table = self.table(service).filter(|_| self.agreed && self.patient_until.is_none());
+        let table = self.table(service).filter(|_| self.agreed && self.handover_deadline.is_none());
         let handed = self.handed(service);
         for (to, slices) in &held.relaying {
             let Some(peer) = self.peers.get(to).filter(|p| p.alive) else { continue };
-            let open = slices.minus(&next.accepted).minus(&next.all_relaying());
+            let open = slices.difference(&next.accepted).difference(&next.all_relaying());
             for slice in open.iter() {
                 let still_theirs = table.is_none_or(|t| t.owner(slice) == Some(to.as_str()));
-                let ready = of(&peer.report.ready, service).contains(slice);
+                let ready = service_slices(&peer.report.ready, service).contains(slice);
                 // A host that reports the slice as both claimed and ready is still waiting for its kernel.
                 let on = match handed.contains(slice) {
-                    true => of(&peer.report.claims, service).contains(slice) && (ready || self.relays_on()),
+                    true => {
+                        service_slices(&peer.report.claims, service).contains(slice)
+                            && (ready || self.in_relay_tail())
+                    }
                     false => still_theirs && ready,
                 };
                 if on {
@@ -273,7 +288,7 @@ impl Node {
     }
 
     /// Returns the slices that the ownership tables assign to this host.
-    pub(super) fn mine(&self, service: &str) -> SliceSet {
+    pub(super) fn assigned_slices(&self, service: &str) -> SliceSet {
         self.table(service)
             .filter(|_| !self.yields())
             .map(|t| t.slices_of(&self.me).collect())
@@ -281,44 +296,45 @@ impl Node {
     }
 
     /// Returns whether the ownership tables let this host keep all of its slices.
-    fn gives_nothing_away(&self) -> bool {
+    fn keeps_all_slices(&self) -> bool {
         let stays = |(service, held): (&String, &ServiceSlices)| {
-            held.all_relaying().is_empty() && held.accepted.minus(&self.mine(service)).is_empty()
+            held.all_relaying().is_empty()
+                && held.accepted.difference(&self.assigned_slices(service)).is_empty()
         };
         self.held.iter().all(stays)
     }
 
     /// Collects the slices reported by all hosts that may still be alive, regardless of their view or config.
-    fn others(&self, service: &str) -> Others {
-        let mut all = Others::default();
+    fn peer_slices(&self, service: &str) -> PeerSlices {
+        let mut all = PeerSlices::default();
         for report in self.peers.values().filter(|p| p.alive).map(|p| &p.report) {
-            all.claims.add(of(&report.claims, service));
+            all.claims.union_with(service_slices(&report.claims, service));
             for (to, claims) in &report.relayed {
                 match *to == self.me {
-                    true => all.relayed_to_us.add(of(claims, service)),
-                    false if self.broken(Broken::RelaysUnheeded) => {}
-                    false => all.relayed_elsewhere.add(of(claims, service)),
+                    true => all.relayed_to_us.union_with(service_slices(claims, service)),
+                    false if self.is_rule_disabled(Broken::IgnoreRelays) => {}
+                    false => all.relayed_elsewhere.union_with(service_slices(claims, service)),
                 }
             }
         }
-        self.all_living().for_each(|report| all.moving.add(of(&report.moving, service)));
+        self.live_reports().for_each(|report| all.moving.union_with(service_slices(&report.moving, service)));
         all
     }
 
     /// Returns whether every slice is either claimed by a live peer or has no eligible owner.
     pub(super) fn all_claimed(&self) -> bool {
-        self.tables.present().into_iter().flatten().all(|(service, table)| {
-            let others = self.others(service).claims;
-            (0..table.slices()).all(|s| table.owner(s).is_none() || others.contains(s))
+        self.tables.current().into_iter().flatten().all(|(service, table)| {
+            let others = self.peer_slices(service).claims;
+            (0..table.slice_count()).all(|s| table.owner(s).is_none() || others.contains(s))
         })
     }
 
     /// Returns slice states that keep only the established connections that this or an earlier incarnation may have
     /// left in the kernel.
-    pub(super) fn only_connections(&self) -> SliceStates {
+    pub(super) fn connections_only_states(&self) -> SliceStates {
         let keep = |(service, held): (&String, &ServiceSlices)| {
-            let moving = held.accepted.or(&held.connections());
-            let moving = if self.connections.follows(service) { moving } else { SliceSet::new() };
+            let moving = held.accepted.union(&held.connection_only_slices());
+            let moving = if self.connections.is_tracked(service) { moving } else { SliceSet::new() };
             (service.clone(), ServiceSlices { moving, ..ServiceSlices::default() })
         };
         self.held.iter().map(keep).collect()
@@ -333,24 +349,28 @@ impl Node {
         for service in services {
             let before = self.held.get(&service).unwrap_or(&none);
             let after = target.get(&service).unwrap_or(&none);
-            acquired += after.accepted.minus(&before.accepted).len();
-            let still = after.incoming.or(&after.taking);
-            let gone = before.accepted.minus(&after.accepted);
+            acquired += after.accepted.difference(&before.accepted).len();
+            let still = after.incoming.union(&after.taking);
+            let gone = before.accepted.difference(&after.accepted);
             if !gone.is_empty() {
                 given_up.insert(service.clone(), gone);
             }
-            let both = if self.broken(Broken::WordsFirst) { after.clone() } else { before.or(after) };
+            let both = if self.is_rule_disabled(Broken::ReportBeforeRelease) {
+                after.clone()
+            } else {
+                before.union(after)
+            };
             self.held.insert(service.clone(), both);
             if let Some(ready) = self.ready.get_mut(&service) {
-                *ready = ready.and(&still);
+                *ready = ready.intersection(&still);
             }
         }
         if acquired > 0 {
             // Notify hosts that relay to us before the kernel confirms, because this host may stop in the meantime.
-            self.outbox.tell_all();
+            self.outbox.queue_broadcast();
         }
         let released = given_up.values().map(SliceSet::len).sum();
-        self.orphans.given_up(&given_up, self.stamp.seq + 1);
+        self.orphans.handle_release(&given_up, self.stamp.seq + 1);
         self.change_id += 1;
         self.retry_at = None;
         self.refused = false;

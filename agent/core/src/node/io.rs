@@ -7,9 +7,9 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::{Checkpoint, ConntrackScan, Event, Staged};
-use crate::findings::Findings;
-use crate::report::{Claims, Extras, Heard, More, Part, Report, Stamp};
-use crate::sight::Sight;
+use crate::delivery::Delivery;
+use crate::probe_results::ProbeResults;
+use crate::report::{Claims, Extras, ReceivedReport, Report, ReportExtension, ServingRole, Stamp};
 use crate::slice_states::SliceStates;
 use crate::time::Time;
 
@@ -20,7 +20,8 @@ pub enum Input {
     Tick,
     /// Authenticated reports were received, either directly or by gossip. Pass reports that were queued together as a
     /// single input, so that one report acknowledges them all.
-    Heard(Vec<Heard>),
+    #[serde(rename = "Heard")]
+    ReportsReceived(Vec<ReceivedReport>),
     /// A datagram carrying our heartbeat was sent.
     Sent {
         /// The time just before the datagram was passed to the kernel.
@@ -41,7 +42,8 @@ pub enum Input {
     },
     /// A configured host is serving with a different secret. It is enough to report this once per
     /// [`UNAUTHENTICATED_INTERVAL`](super::UNAUTHENTICATED_INTERVAL).
-    ServesApart {
+    #[serde(rename = "ServesApart")]
+    ServingWithOtherSecret {
         /// The host.
         host: String,
     },
@@ -52,7 +54,7 @@ pub enum Input {
         /// The report's stamp.
         stamp: Stamp,
         /// The host's serving role.
-        part: Part,
+        part: ServingRole,
         /// Whether the host's version is newer than ours.
         newer: bool,
     },
@@ -83,11 +85,13 @@ pub enum Input {
         /// The service.
         service: String,
         /// The reason why the service is unhealthy, or `None` if it is healthy.
-        ill: Option<String>,
+        #[serde(rename = "ill")]
+        health_failure: Option<String>,
     },
     /// The set of delivery probes that reach this host has changed. A caller that does not use probes can omit this
     /// input.
-    Sight(Sight),
+    #[serde(rename = "Sight")]
+    Delivery(Delivery),
     /// The operator set this host's weight, in the range 0..=100.
     Weight(u8),
     /// The operator supplied a new config for this host. It takes effect once every live host has it, and replaces any
@@ -95,9 +99,10 @@ pub enum Input {
     Stage(Box<Staged>),
     /// A conntrack scan has finished.
     Scanned(ConntrackScan),
-    /// The response to [`Action::AskForConnections`]. Another host has listed its connections in these slices, and the
+    /// The response to [`Action::RequestConnections`]. Another host has listed its connections in these slices, and the
     /// caller has stored the list for the kernel.
-    Listed {
+    #[serde(rename = "Listed")]
+    ConnectionsListed {
         /// The host that sent the list.
         host: String,
         /// Identifies the request that the list responds to.
@@ -117,25 +122,29 @@ pub enum Input {
     },
     /// Additional fields that another host attaches to its reports. They apply from its next report onwards, and are
     /// only passed in when they change.
-    More {
+    #[serde(rename = "More")]
+    ReportExtension {
         /// The host.
         host: String,
         /// The additional fields.
-        more: More,
+        more: ReportExtension,
     },
     /// This host's probe results for the service network have changed.
-    Findings(Box<Findings>),
+    #[serde(rename = "Findings")]
+    ProbeResults(Box<ProbeResults>),
     /// Another machine started or stopped replying to probes for a VIP.
     ///
     /// A joining host waits while a machine replies and no host in its own cluster is known to be serving. A caller
     /// that does not probe the VIPs can omit this input.
-    Answered {
+    #[serde(rename = "Answered")]
+    VipProbeReply {
         /// The MAC address of the replying machine, if there is one.
         by: Option<[u8; 6]>,
     },
     /// Whether this host's own network path works, or `None` if that is unknown. This input is needed while
-    /// [`Node::wants_answers`](super::Node::wants_answers) returns true.
-    Reached(Option<bool>),
+    /// [`Node::needs_reachability_probe`](super::Node::wants_answers) returns true.
+    #[serde(rename = "Reached")]
+    Reachability(Option<bool>),
     /// A host's [`Extras`] have changed. They apply from its next report onwards.
     Extras {
         /// The host, which may be this one.
@@ -164,8 +173,9 @@ pub enum Action {
         lease_until: Time,
     },
     /// Request a list of a host's connections in these slices, as client addresses and ports. The response is
-    /// [`Input::Listed`], possibly in several parts. The core repeats the request if there is no response.
-    AskForConnections {
+    /// [`Input::ConnectionsListed`], possibly in several parts. The core repeats the request if there is no response.
+    #[serde(rename = "AskForConnections")]
+    RequestConnections {
         /// The host to send the request to.
         host: String,
         /// The request ID ([`super::Node::list_round`]), which is echoed in the response.
@@ -176,9 +186,11 @@ pub enum Action {
     /// Save this checkpoint for the next agent during this boot, before executing any further action.
     SaveCheckpoint(Option<Box<Checkpoint>>),
     /// A new config has taken effect.
-    DefinitionInForce(Box<Staged>),
+    #[serde(rename = "DefinitionInForce")]
+    ConfigApplied(Box<Staged>),
     /// Report an event to the operator.
-    Note(Event),
+    #[serde(rename = "Note")]
+    EmitEvent(Event),
     /// Terminate the agent, because everything has been handed over.
     Stop,
 }

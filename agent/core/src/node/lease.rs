@@ -22,7 +22,7 @@ use serde::Serialize;
 
 use super::membership::Peer;
 use super::{Action, Broken, Node, Partition};
-use crate::report::{HostState, Part};
+use crate::report::{HostState, ServingRole};
 use crate::time::Time;
 
 /// Tracks this host's heartbeats and the kernel's lease.
@@ -87,7 +87,7 @@ impl Node {
         let granted = self.lease.granted;
         let earlier = self.partition == Partition::Serve
             && granted.is_some_and(|old| until < old)
-            && !self.broken(Broken::LeaseNeverShrinks);
+            && !self.is_rule_disabled(Broken::LeaseNeverShrinks);
         let gain = |old: Time| {
             if old > now + self.timing.heartbeat { self.timing.heartbeat / 2 } else { Duration::ZERO }
         };
@@ -105,20 +105,20 @@ impl Node {
     /// Returns the latest lease expiry time that the acknowledgements justify.
     pub(super) fn provable_lease(&self, now: Time) -> Option<Time> {
         match self.partition {
-            Partition::Serve => self.until_all_may_miss_us(now).max(self.until_a_majority_may_miss_us(now)),
-            Partition::Majority => self.until_most_may_miss_us(now),
+            Partition::Serve => self.lease_from_all_peers(now).max(self.lease_from_majority(now)),
+            Partition::Majority => self.lease_from_quorum(now),
         }
     }
 
     /// Returns whether the kernel's lease has expired. An expired lease is never renewed, even on a host that has no
     /// slices yet, because another host may already be taking over.
-    pub(super) fn lease_lapsed(&self, now: Time) -> bool {
+    pub(super) fn lease_expired(&self, now: Time) -> bool {
         self.lease_end().is_some_and(|until| now >= until)
     }
 
     /// Returns when the kernel's lease is known to expire. Renewals that the kernel has not confirmed are ignored.
     pub(super) fn lease_end(&self) -> Option<Time> {
-        let confirmed = match self.broken(Broken::RenewalsUnconfirmed) {
+        let confirmed = match self.is_rule_disabled(Broken::RenewalsUnconfirmed) {
             true => self.lease.granted,
             false => self.lease.confirmed,
         };
@@ -126,21 +126,22 @@ impl Node {
     }
 
     /// Returns the lease expiry time justified by the acknowledgements of all live peers.
-    fn until_all_may_miss_us(&self, now: Time) -> Option<Time> {
+    fn lease_from_all_peers(&self, now: Time) -> Option<Time> {
         let latest = self.lease.last_sent? + self.timing.lease;
-        self.until_they_may_miss_us(now, latest, |_| true, |p| self.proven_by(p))
+        self.lease_limited_by_peers(now, latest, |_| true, |p| self.earliest_takeover(p))
     }
 
     /// Returns the lease expiry time justified by the acknowledgements of a majority and of the peers that may take
     /// over without one.
-    fn until_a_majority_may_miss_us(&self, now: Time) -> Option<Time> {
-        let heeds =
-            |p: &Peer| !self.broken(Broken::LoneHostsUnheeded) && self.may_take_over_without_majority(p);
-        let latest = self.until_most_may_miss_us(now)?;
-        self.until_they_may_miss_us(now, latest, heeds, |p| self.proven_to_a_majority_by(p))
+    fn lease_from_majority(&self, now: Time) -> Option<Time> {
+        let heeds = |p: &Peer| {
+            !self.is_rule_disabled(Broken::IgnoreLoneHosts) && self.may_take_over_without_majority(p)
+        };
+        let latest = self.lease_from_quorum(now)?;
+        self.lease_limited_by_peers(now, latest, heeds, |p| self.earliest_takeover_from_majority(p))
     }
 
-    fn until_they_may_miss_us(
+    fn lease_limited_by_peers(
         &self,
         now: Time,
         latest: Time,
@@ -148,31 +149,31 @@ impl Node {
         proven_by: impl Fn(&Peer) -> Option<Time>,
     ) -> Option<Time> {
         self.peers.values().try_fold(latest, |until, peer| {
-            let end = proven_by(peer).or(self.unproven(now, peer));
+            let end = proven_by(peer).or(self.earliest_takeover_without_ack(now, peer));
             // Compare the times first, because most peers do not shorten the lease whether they count or not.
-            let matters = end.is_none_or(|end| end < until) && they(peer) && self.counts(peer, now);
+            let matters = end.is_none_or(|end| end < until) && they(peer) && self.limits_lease(peer, now);
             if matters { end } else { Some(until) }
         })
     }
 
     fn may_take_over_without_majority(&self, peer: &Peer) -> bool {
         let joins = peer.report.state == HostState::Joining;
-        peer.report.candidate || joins || self.speaks(&peer.report.host) < 8
+        peer.report.candidate || joins || self.protocol_version(&peer.report.host) < 8
     }
 
     /// Returns the earliest time at which a peer that has acknowledged us may take over.
     ///
     /// Returns `None` if the peer has not acknowledged us yet or has forgotten us, in which case its listening period
     /// is long enough.
-    fn proven_by(&self, peer: &Peer) -> Option<Time> {
-        Some(peer.basis.filter(|_| peer.answered.is_some())? + self.timing.lease)
+    fn earliest_takeover(&self, peer: &Peer) -> Option<Time> {
+        Some(peer.basis.filter(|_| peer.acked_seq.is_some())? + self.timing.lease)
     }
 
     /// Returns the earliest time at which a peer may take over from a majority.
-    fn proven_to_a_majority_by(&self, peer: &Peer) -> Option<Time> {
+    fn earliest_takeover_from_majority(&self, peer: &Peer) -> Option<Time> {
         // This margin covers a period that is two heartbeats longer than a lease.
         let margin = self.timing.margin() + self.timing.heartbeat / 8;
-        self.proven_by(peer).max(self.takes_over_alone_at(peer).map(|at| at - margin))
+        self.earliest_takeover(peer).max(self.takes_over_alone_at(peer).map(|at| at - margin))
     }
 
     /// Returns the earliest time at which a peer that has not acknowledged us may take over.
@@ -180,51 +181,57 @@ impl Node {
     /// Such a peer listens for longer than the lease lasts, unless it reports that it has already listened for an
     /// expiry period, or it is already serving and has never heard from us. A report restored from the previous agent's
     /// checkpoint has no view and is not treated as coming from the peer.
-    fn unproven(&self, now: Time, peer: &Peer) -> Option<Time> {
-        let has_answered = peer.answered.is_some() || peer.basis.is_some();
-        let serves_alone = !has_answered && peer.report.view.is_some() && peer.report.part() == Part::Serves;
-        let soon = (peer.report.candidate || serves_alone) && !self.broken(Broken::CandidatesUnheeded);
+    fn earliest_takeover_without_ack(&self, now: Time, peer: &Peer) -> Option<Time> {
+        let has_answered = peer.acked_seq.is_some() || peer.basis.is_some();
+        let serves_alone =
+            !has_answered && peer.report.view.is_some() && peer.report.serving_role() == ServingRole::Serving;
+        let soon =
+            (peer.report.candidate || serves_alone) && !self.is_rule_disabled(Broken::IgnoreCandidates);
         self.lease.granted.map(|granted| if soon { granted.min(now) } else { granted })
     }
 
     /// Returns whether a peer could take over from us before we learn of it.
-    fn counts(&self, peer: &Peer, now: Time) -> bool {
-        let silence = match self.broken(Broken::SilenceIsDeath) {
+    fn limits_lease(&self, peer: &Peer, now: Time) -> bool {
+        let silence = match self.is_rule_disabled(Broken::IgnoreSilentPeers) {
             true => self.timing.heartbeat,
-            false => self.timing.silence(),
+            false => self.timing.silence_timeout(),
         };
-        let may_take_over = peer.alive && (!peer.report.deaf || self.broken(Broken::DeafAwaited));
+        let may_take_over =
+            peer.alive && (!peer.report.isolated || self.is_rule_disabled(Broken::WaitForIsolatedPeers));
         // If the peer would have taken over before we heard from it again, its first report may come from a host that
         // has since failed. It may have kept receiving our reports for a heartbeat or two after its last
         // acknowledgement got through.
         let would_have = self.timing.expiry() + self.timing.heartbeat * 2;
         let late = peer.basis.is_none_or(|basis| peer.back >= basis + would_have);
         let speaks = !late || peer.heard.since(peer.back) >= self.timing.heartbeat / 2;
-        may_take_over && speaks && now.since(peer.heard) < silence && !self.broken(Broken::NoAcknowledgements)
+        may_take_over
+            && speaks
+            && now.since(peer.heard) < silence
+            && !self.is_rule_disabled(Broken::NoAcknowledgements)
     }
 
     /// Returns the lease expiry time justified by the acknowledgements of enough hosts to serve without the others.
     ///
     /// A host counts only after it has acknowledged us continuously for an expiry period. By then, no host can still be
     /// relying on reports that it sent before it heard from us.
-    fn until_most_may_miss_us(&self, now: Time) -> Option<Time> {
+    fn lease_from_quorum(&self, now: Time) -> Option<Time> {
         let sent = self.lease.last_sent? + self.timing.lease;
         let end_by = |peer: &Peer| {
             let probation = now.since(peer.constant_since) < self.timing.expiry();
-            let basis = peer.basis.filter(|_| !probation || self.broken(Broken::NoProbation));
+            let basis = peer.basis.filter(|_| !probation || self.is_rule_disabled(Broken::NoProbation));
             Some(sent.min(basis.filter(|_| peer.alive)? + self.timing.lease))
         };
         let hosts = &self.cluster.hosts;
         let first = hosts.keys().next().filter(|_| self.partition == Partition::Majority);
         // Collect the expiry time justified by each host, latest first, and whether that host is the first by name.
-        let peers = self.configured().filter_map(|p| Some((end_by(p)?, first == Some(&p.report.host))));
+        let peers = self.configured_peers().filter_map(|p| Some((end_by(p)?, first == Some(&p.report.host))));
         let own = hosts.contains_key(&self.me).then(|| (sent, first == Some(&self.me)));
         let mut ends: Vec<(Time, bool)> = peers.chain(own).collect();
         ends.sort_unstable_by(|a, b| b.cmp(a));
         let mut has_first = false;
         let enough = ends.iter().zip(1..).find(|((_, is_first), count)| {
             has_first |= is_first;
-            Partition::is_most(*count, hosts.len(), has_first)
+            Partition::is_quorum(*count, hosts.len(), has_first)
         });
         enough.map(|((end, _), _)| *end).filter(|&end| end > now)
     }

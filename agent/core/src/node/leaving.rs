@@ -12,20 +12,20 @@ use core::time::Duration;
 use serde::Serialize;
 
 use super::{Action, Checkpoint, Event, Node, Phase, Recipients};
-use crate::report::{HostState, Part};
+use crate::report::{HostState, ServingRole};
 use crate::time::Time;
 use crate::view::Member;
 
-/// The first protocol version that supports [`Member::serves_last`].
+/// The first protocol version that supports [`Member::is_last_resort`].
 const SERVES_LAST: u8 = 8;
 
 /// The reason for a leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(super) enum Cause {
     /// The operator requested it.
-    Told,
+    Requested,
     /// The host was removed from the config.
-    TakenOut,
+    Removed,
     /// More hosts are serving with a different config, so this host yields and then rejoins.
     Outvoted,
 }
@@ -49,7 +49,7 @@ impl Leave {
     }
 
     /// Returns whether the agent keeps running and rejoins after the leave.
-    pub(super) fn returns(self) -> bool {
+    pub(super) fn rejoins(self) -> bool {
         self.cause == Cause::Outvoted
     }
 }
@@ -60,11 +60,11 @@ impl Node {
         match &mut self.phase {
             Phase::Serving => {
                 self.phase = Phase::Leaving(Leave::new(cause, now));
-                self.note(Event::Leaving { host: None });
+                self.emit(Event::Leaving { host: None });
                 self.view_stale = true;
                 self.moves_stale = true;
             }
-            Phase::Leaving(leave) if cause == Cause::Told || leave.returns() => leave.cause = cause,
+            Phase::Leaving(leave) if cause == Cause::Requested || leave.rejoins() => leave.cause = cause,
             Phase::Starting | Phase::Joining { .. } => self.stop(),
             Phase::Leaving(_) | Phase::Left => {}
         }
@@ -72,7 +72,7 @@ impl Node {
 
     /// Yields to hosts with a different config. This host stops accepting new connections but keeps its established
     /// ones.
-    pub(super) fn yield_to_definition(&mut self, now: Time) {
+    pub(super) fn yield_to_config(&mut self, now: Time) {
         if let Phase::Leaving(leave) = &mut self.phase {
             leave.yields = true;
             self.moves_stale = true;
@@ -88,42 +88,42 @@ impl Node {
 
     /// Cancels a leave that was caused by a config, now that the current config includes this host and the other hosts
     /// are serving with it.
-    pub(super) fn stay(&mut self) {
-        if matches!(self.phase, Phase::Leaving(leave) if leave.cause != Cause::Told) {
-            self.serve_again();
+    pub(super) fn cancel_config_leave(&mut self) {
+        if matches!(self.phase, Phase::Leaving(leave) if leave.cause != Cause::Requested) {
+            self.cancel_leave();
         }
     }
 
     /// Cancels a leave.
-    pub(super) fn serve_again(&mut self) {
+    pub(super) fn cancel_leave(&mut self) {
         (self.phase, self.hold) = (Phase::Serving, None);
         (self.view_stale, self.moves_stale) = (true, true);
-        self.note(Event::Stays { host: None });
-        if self.is_foreign_served() {
+        self.emit(Event::LeaveCancelled { host: None });
+        if self.is_other_version_serving() {
             // Hosts with a different protocol version have taken over in the meantime.
-            self.start_over(self.last_step);
+            self.rejoin(self.last_step);
         }
     }
 
     /// Completes the leave once this host claims no slices and other hosts claim all of them.
     pub(super) fn try_to_stop(&mut self, now: Time, leave: Leave) {
         let stays = |state: HostState| !matches!(state, HostState::Leaving | HostState::Left);
-        let last = !self.all_living().any(|report| stays(report.state));
+        let last = !self.live_reports().any(|report| stays(report.state));
         if last != leave.last {
             return self.phase = Phase::Leaving(Leave { last, since: now, ..leave });
         }
-        let waited = now.since(leave.since) >= self.leave_limit();
-        if leave.returns() {
-            if self.claims_nothing() && self.lived_out() {
-                self.begin(now, self.stamp.incarnation + 1);
-            } else if !last && self.all_living().all(|report| report.definition == self.cluster.definition) {
+        let waited = now.since(leave.since) >= self.leave_timeout();
+        if leave.rejoins() {
+            if self.claims_nothing() && self.connections_drained() {
+                self.start_incarnation(now, self.stamp.incarnation + 1);
+            } else if !last && self.live_reports().all(|report| report.config == self.cluster.config) {
                 // The hosts that outvoted this one have switched to its config.
-                self.stay();
+                self.cancel_config_leave();
             }
             return;
         }
         let taken_over = || self.claims_nothing() && self.all_claimed();
-        if last && waited || self.lived_out() && (waited || taken_over()) {
+        if last && waited || self.connections_drained() && (waited || taken_over()) {
             self.stop();
         }
     }
@@ -133,47 +133,49 @@ impl Node {
     /// The timeout is two expiry periods, which allows for a host failing during the leave. It is three if some host
     /// may take over, because that host may have to listen for two periods first. The only host of a cluster exits
     /// immediately.
-    pub(super) fn leave_limit(&self) -> Duration {
+    pub(super) fn leave_timeout(&self) -> Duration {
         let has_others = self.cluster.hosts.keys().any(|host| *host != self.me);
-        let comes = self.all_living().any(|r| r.state != HostState::Leaving && r.part() != Part::None);
+        let comes = self
+            .live_reports()
+            .any(|r| r.state != HostState::Leaving && r.serving_role() != ServingRole::None);
         if has_others { self.timing.expiry() * (2 + u32::from(comes)) } else { Duration::ZERO }
     }
 
     /// Stops this host. If it still holds slices, it sends no final report, so that the other hosts wait for its lease
     /// to expire.
     pub(super) fn stop(&mut self) {
-        let in_order = self.claims_nothing() && self.lived_out();
+        let in_order = self.claims_nothing() && self.connections_drained();
         let is_last = matches!(self.phase, Phase::Leaving(leave) if leave.last && !leave.yields);
-        self.left_behind = if is_last && !in_order { self.checkpoint_of_leave() } else { None };
+        self.exit_checkpoint = if is_last && !in_order { self.checkpoint_after_leave() } else { None };
         self.phase = Phase::Left;
         self.outbox.clear();
         if in_order {
             self.publish(Recipients::All);
         }
-        self.note(Event::Left { host: None });
+        self.emit(Event::Left { host: None });
         self.actions.push_back(Action::Stop);
     }
 
     /// Returns the checkpoint for an agent that comes back before the kernel's lease expires, or `None` if this host
     /// has handed over its slices or has not left.
-    pub fn left_behind(&self) -> Option<Box<Checkpoint>> {
-        self.left_behind.clone()
+    pub fn exit_checkpoint(&self) -> Option<Box<Checkpoint>> {
+        self.exit_checkpoint.clone()
     }
 
     /// Marks the members that serve only as a last resort: those that are leaving, drained or have weight 0. No member
     /// is marked if any host does not support this rule.
-    pub(super) fn mark_last(&self, members: &mut BTreeMap<String, Member>) {
-        if members.keys().any(|host| *host != self.me && self.speaks(host) < SERVES_LAST) {
+    pub(super) fn mark_last_resort(&self, members: &mut BTreeMap<String, Member>) {
+        if members.keys().any(|host| *host != self.me && self.protocol_version(host) < SERVES_LAST) {
             return;
         }
         for (host, member) in members {
             let state = match *host == self.me {
                 true => self.state(),
-                false => self.living(host).map_or(HostState::Left, |report| report.state),
+                false => self.live_report(host).map_or(HostState::Left, |report| report.state),
             };
             let spared = !member.drained.is_empty() || member.weight == 0;
-            if state == HostState::Leaving || state.serves() && spared {
-                member.serve_last();
+            if state == HostState::Leaving || state.is_serving() && spared {
+                member.set_last_resort();
             }
         }
     }

@@ -18,12 +18,12 @@ impl Node {
     /// hosts.
     pub(super) fn is_majority(&self, is_such: impl Fn(&Peer) -> bool) -> bool {
         let hosts = &self.cluster.hosts;
-        let peers = self.configured().filter(|p| p.alive && is_such(p));
+        let peers = self.configured_peers().filter(|p| p.alive && is_such(p));
         (peers.count() + usize::from(hosts.contains_key(&self.me))) * 2 > hosts.len()
     }
 
     /// Returns the peers that are listed in the config. Both lists are sorted, so each name is visited only once.
-    pub(super) fn configured(&self) -> impl Iterator<Item = &Peer> {
+    pub(super) fn configured_peers(&self) -> impl Iterator<Item = &Peer> {
         let mut hosts = self.cluster.hosts.keys().peekable();
         let peers = self.peers.iter().filter(move |(name, _)| {
             while hosts.next_if(|host| host < name).is_some() {}
@@ -33,12 +33,12 @@ impl Node {
     }
 
     /// Records whether this host is in contact with a majority.
-    pub(super) fn look_for_majority(&mut self, now: Time) {
-        if self.is_majority(|p| now.since(p.heard) < self.timing.silence()) {
+    pub(super) fn update_majority_contact(&mut self, now: Time) {
+        if self.is_majority(|p| now.since(p.heard) < self.timing.silence_timeout()) {
             self.majority_heard = now;
         }
         // All times before the notice period are equivalent.
-        self.majority_heard = self.majority_heard.max(now - self.notice());
+        self.majority_heard = self.majority_heard.max(now - self.notice_period());
     }
 
     /// Whether this host may soon take over without a majority.
@@ -58,13 +58,13 @@ impl Node {
         let lately = |p: &Peer| p.basis.is_some_and(|basis| basis + self.timing.lease > now);
         self.partition == Partition::Majority
             || self.is_majority(lately)
-            || self.missing_are_few() && self.peers.values().filter(|p| p.alive).all(lately)
+            || self.missing_hosts_lack_majority() && self.peers.values().filter(|p| p.alive).all(lately)
             || now >= self.may_decide_alone_at()
-            || self.broken(Broken::TakesOverUnannounced)
+            || self.is_rule_disabled(Broken::TakesOverUnannounced)
     }
 
     /// Records the current view as the latest one that all of its members agreed on.
-    pub(super) fn note_consensus(&mut self) {
+    pub(super) fn record_consensus(&mut self) {
         if let Some(view) =
             self.view.as_ref().filter(|view| self.consensus.as_ref().is_none_or(|c| c.id != view.id))
         {
@@ -77,12 +77,12 @@ impl Node {
     /// Hosts that were already down do not count towards their leases, and one that returns does not count for another
     /// expiry period. A host that has left or is isolated holds no slices, but its last acknowledgements may still
     /// support another host's lease.
-    fn missing_are_few(&self) -> bool {
+    fn missing_hosts_lack_majority(&self) -> bool {
         let Some(view) = &self.consensus else { return false };
         let of_view = || self.peers.iter().filter(|(host, _)| view.members.contains_key(*host));
         let missing = || of_view().map(|(_, p)| p).filter(|p| !p.alive);
         let holds_nothing = |p: &Peer| match p.report.state {
-            HostState::Joining => p.report.deaf,
+            HostState::Joining => p.report.isolated,
             state => state == HostState::Left,
         };
         let mut holding = missing().filter(|p| !holds_nothing(p)).peekable();
@@ -92,27 +92,29 @@ impl Node {
 
     /// Returns when this host may take over without a majority.
     pub(super) fn may_decide_alone_at(&self) -> Time {
-        self.majority_heard + self.notice()
+        self.majority_heard + self.notice_period()
     }
 
     /// Returns the earliest time at which a peer that reports having no majority may take over, or `None` if it does
     /// not have to give notice.
     ///
-    /// A peer must give notice if the last agreement it knows of included all hosts ([`Self::missing_are_few`]). That
+    /// A peer must give notice if the last agreement it knows of included all hosts ([`Self::missing_hosts_lack_majority`]). That
     /// is the case if it knows that this host entered a view of all hosts, and this host has had only such views since.
     pub(super) fn takes_over_alone_at(&self, peer: &Peer) -> Option<Time> {
-        let knows = self.view_has_all() && peer.answered >= Some(self.whole_seq);
-        peer.heard_majority.filter(|_| knows && peer.report.state.serves()).map(|basis| basis + self.notice())
+        let knows = self.view_is_complete() && peer.acked_seq >= Some(self.complete_view_seq);
+        peer.heard_majority
+            .filter(|_| knows && peer.report.state.is_serving())
+            .map(|basis| basis + self.notice_period())
     }
 
     /// Returns whether our view contains all hosts.
-    pub(super) fn view_has_all(&self) -> bool {
+    pub(super) fn view_is_complete(&self) -> bool {
         self.view.as_ref().is_some_and(|view| view.members.len() == self.cluster.hosts.len())
     }
 
     /// Returns how long a host must report that it has no majority before taking over from one. After this time, even a
     /// host whose agent stopped before receiving the notice no longer has a lease.
-    fn notice(&self) -> Duration {
+    fn notice_period(&self) -> Duration {
         self.timing.expiry() + self.timing.heartbeat * 2
     }
 }
@@ -120,7 +122,7 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::super::testing::{NOW, host, ms, peer, report};
-    use super::super::{Node, Start};
+    use super::super::{Node, StartParams};
     use crate::report::HostState;
 
     /// In a four-host cluster, `b` hears from some hosts and the rest are down.
@@ -140,7 +142,7 @@ mod tests {
                 peer(&mut node, name).alive = false;
             }
             node.majority_heard = NOW - ms(heard_ago);
-            node.look_for_majority(NOW);
+            node.update_majority_contact(NOW);
             let report = node.report();
             assert_eq!(
                 (report.candidate, node.may_decide(NOW)),
@@ -157,7 +159,7 @@ mod tests {
         let cases: [(&[&str], bool); 3] = [(&[], false), (&["c", "d"], false), (&["a", "c", "d"], true)];
         for (left, may_decide) in cases {
             let mut node = host(&["a", "c", "d"]);
-            node.note_consensus();
+            node.record_consensus();
             node.majority_heard = NOW - ms(500);
             node.peers.values_mut().for_each(|peer| peer.alive = false);
             left.iter().for_each(|name| report(&mut node, name).state = HostState::Left);
@@ -173,9 +175,11 @@ mod tests {
         last.save_checkpoint();
         let (checkpoint, lease_until) = (last.checkpoint(), Some(NOW + ms(300)));
         let Node { me: host, cluster, timing, .. } = last;
-        let node =
-            Node::start(Start { host, cluster, timing, checkpoint, lease_until, ..Start::default() }, NOW);
-        assert_eq!((node.incarnation(), node.may_decide_alone_at()), (7, NOW + node.notice()));
+        let node = Node::start(
+            StartParams { host, cluster, timing, checkpoint, lease_until, ..StartParams::default() },
+            NOW,
+        );
+        assert_eq!((node.incarnation(), node.may_decide_alone_at()), (7, NOW + node.notice_period()));
     }
 
     /// `a` acknowledges late and does not know our latest view.

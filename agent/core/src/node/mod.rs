@@ -17,27 +17,27 @@
 
 mod admin;
 mod agreement;
-mod aside;
 mod checkpoint;
+mod config_groups;
 mod connections;
+mod delivery;
 mod event;
-mod findings;
 mod handover;
+mod hold_down;
 mod io;
 mod lease;
 mod leaving;
 mod majority;
 mod membership;
 mod mutation;
-mod news;
-#[cfg(feature = "mutations")]
-mod numbers;
 mod orphans;
 mod outbox;
-mod parties;
+mod peer_events;
 mod policy;
+mod probe_results;
+#[cfg(feature = "mutations")]
+mod renumber;
 mod secrets;
-mod sight;
 mod status;
 #[cfg(test)]
 mod testing;
@@ -52,9 +52,10 @@ use serde::Serialize;
 
 pub use self::admin::{Sources, Staged};
 use self::agreement::Tables;
-pub use self::checkpoint::{Checkpoint, Start};
+pub use self::checkpoint::{Checkpoint, StartParams};
+use self::config_groups::UnlistedHost;
 use self::connections::Connections;
-pub use self::connections::{ConntrackScan, Follow};
+pub use self::connections::{ConnectionTracking, ConntrackScan};
 pub use self::event::{Event, HoldReason};
 use self::handover::Pending;
 pub use self::io::{Action, Change, Input, Recipients};
@@ -63,24 +64,23 @@ use self::membership::Peer;
 use self::mutation::Mutation as Broken;
 #[cfg(feature = "mutations")]
 pub use self::mutation::{Mutation, RULES};
-#[cfg(feature = "mutations")]
-pub use self::numbers::Rename;
+pub use self::orphans::MAX_REQUEST_INTERVAL as ASK_PAUSE_MAX;
 use self::orphans::Orphans;
-pub use self::orphans::PAUSE_MAX as ASK_PAUSE_MAX;
 use self::outbox::Outbox;
-use self::parties::Outsider;
 pub use self::policy::Partition;
+#[cfg(feature = "mutations")]
+pub use self::renumber::Rename;
 use self::secrets::OtherSecret;
 pub use self::status::{HostStatus, ServiceStatus, Status};
-use self::versions::Foreign;
-use crate::findings::Findings;
+use self::versions::OtherVersionPeer;
+use crate::delivery::Delivery;
 use crate::health::Health;
-use crate::report::{Claims, Extras, More, Stamp};
-use crate::sight::Sight;
+use crate::probe_results::ProbeResults;
+use crate::report::{Claims, Extras, ReportExtension, Stamp};
 use crate::slice_states::SliceStates;
 use crate::slices::SliceSet;
 use crate::time::{Time, Timing};
-use crate::view::{Cluster, DefinitionId, View};
+use crate::view::{Cluster, ConfigId, View};
 
 /// Number of times a host yields to another machine with the same name. After that, it waits and reports the conflict
 /// until the other machine is down. The limit allows for a host whose clock jumped backwards, which may hear of several
@@ -92,11 +92,11 @@ pub const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of hosts above which a cluster is considered large. In a large cluster, a host may be unable to keep up if
 /// all hosts send at once.
-pub const LARGE: usize = 16;
+pub const LARGE_CLUSTER: usize = 16;
 
 /// A heartbeat that is due within `1 / EARLY` of the heartbeat interval is sent early when a report arrives from
 /// another host.
-const EARLY: u32 = 4;
+const EARLY_HEARTBEAT_DIVISOR: u32 = 4;
 
 /// Default timeout for connections that remain after their slices have moved.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -134,14 +134,14 @@ pub struct Node {
     hold: Option<HoldReason>,
     name_conflicts: u32,
     /// The stamp and arrival time of the last report that another machine sent under our name.
-    namesake: Option<(Stamp, Time)>,
+    duplicate_name: Option<(Stamp, Time)>,
 
     peers: BTreeMap<String, Peer>,
     /// Additional fields that other hosts attach to their reports.
-    more: BTreeMap<String, More>,
+    extensions: BTreeMap<String, ReportExtension>,
     extras: BTreeMap<String, Extras>,
     /// Hosts in this cluster that are not listed in our config.
-    outsiders: BTreeMap<String, Outsider>,
+    unlisted_hosts: BTreeMap<String, UnlistedHost>,
     /// Whether this agent has served since the link came up, which implies that it has heard from all live hosts.
     has_served: bool,
     /// Whether the previous agent crashed and this one has not served yet. Agents on other hosts may have crashed as
@@ -149,24 +149,24 @@ pub struct Node {
     follows_crash: bool,
     unauthenticated: BTreeMap<String, OtherSecret>,
     /// Configured hosts that are serving with a different secret, and when that was last observed.
-    serve_apart: BTreeMap<String, Time>,
+    serving_with_other_secret: BTreeMap<String, Time>,
     /// The MAC address of a machine that replies to probes for a VIP while this host is joining.
-    answered_by: Option<[u8; 6]>,
-    foreign: BTreeMap<String, Foreign>,
+    vip_responder: Option<[u8; 6]>,
+    foreign: BTreeMap<String, OtherVersionPeer>,
     /// The time since which only the listening period has kept us from serving.
     candidate_since: Option<Time>,
     link_up: bool,
     view: Option<View>,
     /// When the service interface last received a frame from another host. This is advanced by any time spent stalled.
-    ears: Time,
+    last_frame: Time,
     /// Whether no frame has been received in this incarnation.
-    deaf: bool,
+    isolated: bool,
     /// Whether the view must be recomputed because one of its inputs changed.
     view_stale: bool,
     /// Sequence number of our first report that carries `view`.
     view_seq: u64,
     /// Sequence number of our first report in the current run of views that contain all hosts.
-    whole_seq: u64,
+    complete_view_seq: u64,
     /// Sequence number of our last report before the latest heartbeat. It only affects when tables are computed.
     #[serde(skip)]
     before_beat: u64,
@@ -186,7 +186,7 @@ pub struct Node {
     /// Whether the handover must be re-evaluated because one of its inputs changed.
     moves_stale: bool,
     /// Deadline for new owners to become ready for the slices that we are handing over.
-    patient_until: Option<Time>,
+    handover_deadline: Option<Time>,
     /// Slices that we relay and that another host has since claimed. We make no further decisions about them.
     handed: Claims,
     /// When to stop relaying the `handed` slices.
@@ -195,37 +195,37 @@ pub struct Node {
     orphans: Orphans,
     drained: BTreeSet<String>,
     /// The services whose health check is failing on this host, with the reason for each.
-    ill: BTreeMap<String, String>,
+    health_failures: BTreeMap<String, String>,
     /// The `mode: single` services without `preempt` that this host holds.
     holds: BTreeSet<String>,
     /// The delivery probes that reach this host.
-    sight: Sight,
+    delivery: Delivery,
     /// Whether client traffic reaches this host, based on `sight`. This is not serialised because it contains
     /// timestamps and state exploration does not use probes.
     #[serde(skip)]
-    seeing: Health,
+    delivery_health: Health,
     /// This host's probe results for the service network.
-    findings: Findings,
+    probe_results: ProbeResults,
     /// Tracks whether this host has had no connectivity problems for long enough.
-    soundness: Health,
+    stability: Health,
     /// Whether machines outside the cluster reply to this host, or `None` if that is irrelevant or unknown.
-    answered: Option<bool>,
+    reachability: Option<bool>,
     /// The latest view that all of its members agreed on.
     consensus: Option<View>,
     /// When this host was last in contact with a majority.
     majority_heard: Time,
     /// When this agent was last stalled.
     #[serde(skip)]
-    slept: Option<Time>,
+    last_stall: Option<Time>,
     staged: Option<Box<Staged>>,
     /// The config that we previously served with, and when we switched away from it. This is kept for one expiry
     /// period.
-    left_definition: Option<(DefinitionId, Time)>,
+    previous_config: Option<(ConfigId, Time)>,
     /// The time until which the member list of the checkpoint that this agent resumed from may be outdated.
     checkpoint_unproven_until: Option<Time>,
     saved_checkpoint: Option<Box<Checkpoint>>,
     /// The checkpoint for an agent that comes back after a leave in which no host took over.
-    left_behind: Option<Box<Checkpoint>>,
+    exit_checkpoint: Option<Box<Checkpoint>>,
 
     lease: lease::Lease,
     outbox: Outbox,
@@ -241,17 +241,22 @@ impl Node {
     /// Creates a node that uses [`Partition::Serve`], for a machine that has never run an agent.
     pub fn new(me: &str, cluster: Cluster, timing: Timing, incarnation: u64, now: Time) -> Self {
         let services = cluster.service_names().cloned().collect();
-        let follow = Follow { services, drain_timeout: DRAIN_TIMEOUT, ..Follow::default() };
-        Self::start(Start { host: me.into(), cluster, timing, follow, incarnation, ..Start::default() }, now)
+        let follow =
+            ConnectionTracking { services, drain_timeout: DRAIN_TIMEOUT, ..ConnectionTracking::default() };
+        Self::start(
+            StartParams { host: me.into(), cluster, timing, follow, incarnation, ..StartParams::default() },
+            now,
+        )
     }
 
     /// Creates a node that starts at `now`.
-    pub fn start(start: Start, now: Time) -> Self {
-        let Start { host: me, mac, cluster, timing, partition, follow, incarnation, mut leftover, .. } =
-            start;
+    pub fn start(start: StartParams, now: Time) -> Self {
+        let StartParams {
+            host: me, mac, cluster, timing, partition, follow, incarnation, mut leftover, ..
+        } = start;
         for held in leftover.values_mut() {
             // The contents of the connection lists were lost with the previous agent.
-            held.heir = SliceSet::new();
+            held.successor = SliceSet::new();
             held.listed.clear();
         }
         let mut node = Node {
@@ -264,13 +269,13 @@ impl Node {
             partition,
             stamp: Stamp { incarnation, seq: 0 },
             link_up: true,
-            ears: now,
+            last_frame: now,
             view_stale: true,
             held: leftover,
             moves_stale: true,
             connections: Connections::new(follow),
-            seeing: sight::seeing(timing.heartbeat, false, now),
-            soundness: aside::sound(&timing, now),
+            delivery_health: delivery::new_delivery_health(timing.heartbeat, false, now),
+            stability: hold_down::initial_stability(&timing, now),
             last_step: now,
             next_heartbeat: now,
             ..Node::default()
@@ -281,7 +286,7 @@ impl Node {
             }
             _ => {
                 node.follows_crash = !node.held.is_empty();
-                node.begin(now, incarnation);
+                node.start_incarnation(now, incarnation);
             }
         }
         node
@@ -289,7 +294,7 @@ impl Node {
 
     /// Disables one protocol rule. Call this immediately after creating the node.
     #[cfg(feature = "mutations")]
-    pub fn break_rule(&mut self, rule: Mutation) {
+    pub fn disable_rule(&mut self, rule: Mutation) {
         self.mutation = Some(rule);
         if rule == Mutation::NoIncarnations {
             self.stamp.incarnation = 0;
@@ -298,7 +303,7 @@ impl Node {
 
     /// Returns whether a rule is disabled, which is only possible in a simulation.
     #[cfg_attr(not(feature = "mutations"), allow(clippy::unused_self))]
-    fn broken(&self, _rule: Broken) -> bool {
+    fn is_rule_disabled(&self, _rule: Broken) -> bool {
         #[cfg(feature = "mutations")]
         return self.mutation == Some(_rule);
         #[cfg(not(feature = "mutations"))]
@@ -308,55 +313,57 @@ impl Node {
     /// Processes one input at time `now`, which must never decrease.
     pub fn handle(&mut self, now: Time, input: Input) {
         let gap = now.since(self.last_step);
-        self.guard(now, gap);
+        self.check_lease(now, gap);
         // These inputs only store a value, which the next step acts on.
         match input {
-            Input::Frame if !self.deaf => return self.ears = now,
+            Input::Frame if !self.isolated => return self.last_frame = now,
             Input::Renewed { until } => return self.lease.renewed(until),
             Input::Sent { at } => return self.lease.sent(at),
             // The report that carried these fields follows as the next input.
-            Input::More { host, more } => {
-                self.view_stale |= self.speaks(&host) != more.speaks;
-                return drop(self.more.insert(host, more));
+            Input::ReportExtension { host, more } => {
+                self.view_stale |= self.protocol_version(&host) != more.protocol_version;
+                return drop(self.extensions.insert(host, more));
             }
             Input::Extras { host, extras } => return self.extras.extend([(host, extras)]),
             _ => {}
         }
         self.last_step = now;
-        self.excuse(gap);
-        let hears = matches!(input, Input::Heard(_));
+        self.compensate_for_stall(gap);
+        let hears = matches!(input, Input::ReportsReceived(_));
         match input {
             Input::Tick
             | Input::Renewed { .. }
             | Input::Sent { .. }
-            | Input::More { .. }
+            | Input::ReportExtension { .. }
             | Input::Extras { .. } => {}
-            Input::Frame => self.hear_frame(now),
-            Input::Heard(reports) => reports.into_iter().for_each(|report| self.hear(now, report)),
-            Input::Committed { change, ok } => self.committed(now, change, ok),
-            Input::Unauthenticated { host } => self.hear_other_secret(now, host),
-            Input::ServesApart { host } => {
-                self.serve_apart.insert(host, now);
+            Input::Frame => self.handle_frame(now),
+            Input::ReportsReceived(reports) => {
+                reports.into_iter().for_each(|report| self.handle_report(now, report))
+            }
+            Input::Committed { change, ok } => self.handle_commit(now, change, ok),
+            Input::Unauthenticated { host } => self.handle_unauthenticated(now, host),
+            Input::ServingWithOtherSecret { host } => {
+                self.serving_with_other_secret.insert(host, now);
             }
             Input::OtherVersion { host, stamp, part, newer } => {
-                self.hear_foreign(now, host, stamp, part, newer);
+                self.handle_other_version(now, host, stamp, part, newer);
             }
-            Input::Link { up } => self.link(now, up),
-            Input::Leave => self.leave(now, Cause::Told),
+            Input::Link { up } => self.handle_link_change(now, up),
+            Input::Leave => self.leave(now, Cause::Requested),
             Input::Drain { service } => self.drain(service),
             Input::Resume { service } => self.resume(service),
-            Input::Health { service, ill } => self.health(service, ill),
-            Input::Sight(sight) => self.see(sight),
-            Input::Findings(findings) => self.find(*findings),
-            Input::Answered { by } => self.answered_by = by,
+            Input::Health { service, health_failure } => self.set_health(service, health_failure),
+            Input::Delivery(sight) => self.set_delivery(sight),
+            Input::ProbeResults(findings) => self.set_probe_results(*findings),
+            Input::VipProbeReply { by } => self.vip_responder = by,
             Input::Weight(weight) => self.change_weight(weight),
             Input::Stage(staged) => self.stage(*staged),
-            Input::Scanned(scan) => self.scanned(&scan),
-            Input::Listed { host, round, slices } => self.take_list(host, round, &slices),
-            Input::Reached(answered) => self.take_answers(answered),
+            Input::Scanned(scan) => self.handle_scan(&scan),
+            Input::ConnectionsListed { host, round, slices } => self.handle_list(host, round, &slices),
+            Input::Reachability(answered) => self.set_reachability(answered),
             Input::Mac(mac) => {
                 if core::mem::replace(&mut self.mac, mac) != mac {
-                    self.outbox.tell_all();
+                    self.outbox.queue_broadcast();
                 }
             }
         }
@@ -372,20 +379,20 @@ impl Node {
     /// Returns when to pass in [`Input::Tick`] if no other input arrives first.
     pub fn next_deadline(&self) -> Time {
         let phase = match self.phase {
-            Phase::Joining { since } => Some(since + self.listening()),
-            Phase::Leaving(leave) => Some(leave.since + self.leave_limit()),
+            Phase::Joining { since } => Some(since + self.listening_period()),
+            Phase::Leaving(leave) => Some(leave.since + self.leave_timeout()),
             Phase::Left => return self.next_heartbeat,
             Phase::Starting | Phase::Serving => None,
         };
-        let (silence, expiry) = (self.timing.silence(), self.expiry());
+        let (silence, expiry) = (self.timing.silence_timeout(), self.expiry());
         // A silent peer first stops limiting the lease and is later declared down.
         let peers = self.peers.values().filter(|p| p.alive);
         let peers = peers.flat_map(|p| [p.heard + silence, p.heard + expiry]);
         let may_be_deaf = self.serves() && self.peers.values().any(|p| p.alive);
-        let deaf = may_be_deaf.then(|| self.ears + silence);
+        let deaf = may_be_deaf.then(|| self.last_frame + silence);
         let (lists, ends) = (self.orphans.deadline(), self.connections.deadline());
         let alone = Some(self.may_decide_alone_at());
-        let moves = [self.retry_at, self.patient_until, self.relay_until, lists, ends, alone];
+        let moves = [self.retry_at, self.handover_deadline, self.relay_until, lists, ends, alone];
         let all = [phase, self.lease_end(), deaf].into_iter().chain(moves).flatten().chain(peers);
         // Deadlines that have already passed are handled on the next input or heartbeat.
         all.filter(|&t| t > self.last_step).fold(self.next_heartbeat, Time::min)
@@ -400,51 +407,51 @@ impl Node {
     ///
     /// A host without a link cannot reach any clients. If it kept serving when the link came back, it would believe
     /// that it was alone until it heard from its peers.
-    fn link(&mut self, now: Time, up: bool) {
+    fn handle_link_change(&mut self, now: Time, up: bool) {
         if self.link_up == up {
             return;
         }
         self.link_up = up;
         self.has_served &= up;
         match self.phase {
-            Phase::Serving | Phase::Leaving(_) => self.start_over(now),
-            Phase::Joining { .. } => self.listen(now),
+            Phase::Serving | Phase::Leaving(_) => self.rejoin(now),
+            Phase::Joining { .. } => self.start_listening(now),
             Phase::Starting | Phase::Left => {}
         }
     }
 
     /// Rejoins if the lease has expired, because another host may already be taking over.
-    fn guard(&mut self, now: Time, gap: Duration) {
-        if !self.lease_lapsed(now) || self.broken(Broken::NoGuards) {
+    fn check_lease(&mut self, now: Time, gap: Duration) {
+        if !self.lease_expired(now) || self.is_rule_disabled(Broken::NoGuards) {
             return;
         }
         let why = match self.lease.granted {
             _ if gap >= self.timing.lease => Event::Stalled { gap_ms: gap.as_millis() as u64 },
             // The kernel's lease expires slightly earlier than requested.
-            Some(until) if until > now + self.timing.heartbeat => Event::Unrenewed,
-            _ => Event::LeaseLapsed,
+            Some(until) if until > now + self.timing.heartbeat => Event::RenewalFailed,
+            _ => Event::LeaseExpired,
         };
         // An agent that was stalled itself cannot tell how late the acknowledgements were.
-        let was_awake = self.slept.is_none_or(|at| now.since(at) > self.timing.lease);
+        let was_awake = self.last_stall.is_none_or(|at| now.since(at) > self.timing.lease);
         // The lease also expires when the peers have failed, possibly while the previous agent was running. That is not
         // a connectivity problem on this host.
         let is_heard =
-            |p: &Peer| p.alive && p.answered.is_some() && now.since(p.heard) < self.timing.silence();
+            |p: &Peer| p.alive && p.acked_seq.is_some() && now.since(p.heard) < self.timing.silence_timeout();
         let hears = self.peers.values().any(is_heard);
         // Nor is this host at fault if a majority acknowledges promptly but some of its hosts are on probation.
-        let waits = self.partition == Partition::Majority && !self.wants_answers(now);
-        if why == Event::LeaseLapsed && was_awake && hears && !waits && gap < self.timing.silence() {
-            self.was_in_trouble(now);
+        let waits = self.partition == Partition::Majority && !self.needs_reachability_probe(now);
+        if why == Event::LeaseExpired && was_awake && hears && !waits && gap < self.timing.silence_timeout() {
+            self.record_connectivity_failure(now);
         }
-        self.note(why);
-        self.start_over(now);
+        self.emit(why);
+        self.rejoin(now);
     }
 
     /// Ends this incarnation immediately and starts a new one. A host that was leaving stops instead.
-    fn start_over(&mut self, now: Time) {
+    fn rejoin(&mut self, now: Time) {
         match self.phase {
-            Phase::Leaving(leave) if !leave.returns() => self.stop(),
-            _ => self.begin(now, self.stamp.incarnation + 1),
+            Phase::Leaving(leave) if !leave.rejoins() => self.stop(),
+            _ => self.start_incarnation(now, self.stamp.incarnation + 1),
         }
     }
 
@@ -452,56 +459,56 @@ impl Node {
     ///
     /// Everything is removed from the kernel except established connections, which resume once the new incarnation has
     /// a lease.
-    fn begin(&mut self, now: Time, incarnation: u64) {
-        let incarnation = if self.broken(Broken::NoIncarnations) { 0 } else { incarnation };
+    fn start_incarnation(&mut self, now: Time, incarnation: u64) {
+        let incarnation = if self.is_rule_disabled(Broken::NoIncarnations) { 0 } else { incarnation };
         self.stamp = Stamp { incarnation, seq: 0 };
         self.phase = Phase::Starting;
         self.hold = None;
         self.candidate_since = None;
-        self.forget_peers();
+        self.reset_peers();
         self.view = None;
         self.view_stale = true;
         self.agreed = false;
-        self.patient_until = None;
+        self.handover_deadline = None;
         self.holds.clear();
-        self.keep_sight(now);
-        self.keep_soundness(now);
+        self.carry_over_delivery_health(now);
+        self.carry_over_stability(now);
         self.majority_heard = now;
         self.consensus = None;
-        self.orphans.begin();
+        self.orphans.reset();
         self.lease = lease::Lease::default();
-        self.deaf = self.cluster.hosts.len() > 1;
+        self.isolated = self.cluster.hosts.len() > 1;
         self.outbox.clear();
         self.next_heartbeat = now + self.timing.heartbeat;
         self.save_checkpoint();
-        self.apply(self.only_connections());
-        self.note(Event::Started { incarnation });
+        self.apply(self.connections_only_states());
+        self.emit(Event::Started { incarnation });
     }
 
     /// Returns whether to send a heartbeat in this step.
     ///
     /// A heartbeat is sent when it is due, or up to a quarter of an interval early when a report arrives from another
     /// host. This aligns the heartbeats of all hosts, so that each host can read them in one batch.
-    fn may_beat(&self, now: Time, hears: bool) -> bool {
-        let early = if hears { self.timing.heartbeat / EARLY } else { Duration::ZERO };
+    fn is_heartbeat_due(&self, now: Time, hears: bool) -> bool {
+        let early = if hears { self.timing.heartbeat / EARLY_HEARTBEAT_DIVISOR } else { Duration::ZERO };
         now + early >= self.next_heartbeat
     }
 
     /// Advances the state machine based on the current time and state.
     fn step(&mut self, now: Time, hears: bool) {
-        let beat = self.may_beat(now, hears);
+        let beat = self.is_heartbeat_due(now, hears);
         if beat {
             self.next_heartbeat = now + self.timing.heartbeat;
         }
         self.expire(now);
-        self.look_for_majority(now);
+        self.update_majority_contact(now);
         if beat {
             self.end_damping_if_needed(now);
-            self.judge_sight(now);
-            self.judge_soundness(now);
+            self.update_delivery_health(now);
+            self.update_stability(now);
         }
-        self.try_to_change(now);
-        if self.end_deaf_incarnation(now) {
+        self.try_apply_staged(now);
+        if self.restart_if_isolated(now) {
             return;
         }
         match self.phase {
@@ -511,7 +518,7 @@ impl Node {
             // A leaving host that has handed over its slices is only waiting for its connections to close.
             Phase::Leaving(_) if self.claims_nothing() => self.yield_to_other_version(),
             Phase::Serving | Phase::Leaving(_) => {
-                if self.give_way(now) {
+                if self.yield_if_outvoted(now) {
                     return;
                 }
             }
@@ -519,7 +526,7 @@ impl Node {
         self.update_holds();
         self.update_view();
         if beat {
-            self.outbox.beat(self.slept.is_some_and(|at| now.since(at) < self.timing.lease));
+            self.outbox.queue_heartbeat(self.last_stall.is_some_and(|at| now.since(at) < self.timing.lease));
             if self.cluster.hosts.len() == 1 {
                 // With a single host, there is no peer to take over or to receive heartbeats, so the step itself counts
                 // as a heartbeat.
@@ -534,7 +541,7 @@ impl Node {
         }
         self.hand_over(now, lasts, backed);
         if self.orphans.deadline().is_some_and(|at| now >= at) {
-            self.ask_for_lists(now);
+            self.request_lists(now);
         }
         if let Phase::Leaving(leave) = self.phase {
             self.try_to_stop(now, leave);
@@ -544,7 +551,7 @@ impl Node {
     fn try_to_serve(&mut self, now: Time, since: Time) {
         match self.reason_to_hold(now, since) {
             Some(hold) => {
-                if let HoldReason::Definition { .. } | HoldReason::Version { .. } = hold {
+                if let HoldReason::Config { .. } | HoldReason::Version { .. } = hold {
                     // Once those hosts go silent, this host must keep listening so that its peers learn that it is
                     // about to serve.
                     self.phase = Phase::Joining { since: since.max(now - self.expiry()) };
@@ -558,14 +565,14 @@ impl Node {
                     _ => None,
                 };
                 if self.hold.as_ref() != Some(&hold) {
-                    self.note(Event::Holding { why: hold.clone() });
+                    self.emit(Event::Holding { why: hold.clone() });
                     self.hold = Some(hold);
                 }
             }
             None => {
                 self.hold = None;
                 self.candidate_since = None;
-                self.miss(now);
+                self.record_lost_peers(now);
                 self.phase = Phase::Serving;
                 (self.has_served, self.follows_crash) = (true, false);
                 self.view_stale = true;
@@ -582,8 +589,8 @@ impl Node {
     }
 
     /// Returns whether all connections in moved slices have finished on this host.
-    fn lived_out(&self) -> bool {
-        self.pending.is_none() && self.held.values().all(|h| h.connections().is_empty())
+    fn connections_drained(&self) -> bool {
+        self.pending.is_none() && self.held.values().all(|h| h.connection_only_slices().is_empty())
     }
 
     /// Returns whether this host has listened long enough to have heard from all live hosts.
@@ -601,7 +608,7 @@ impl Node {
         matches!(self.phase, Phase::Serving | Phase::Leaving(_))
     }
 
-    fn note(&mut self, event: Event) {
-        self.actions.push_back(Action::Note(event));
+    fn emit(&mut self, event: Event) {
+        self.actions.push_back(Action::EmitEvent(event));
     }
 }

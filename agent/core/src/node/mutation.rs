@@ -21,11 +21,11 @@ rules! {
     /// A silent host is declared down as soon as its lease expires, with no margin for clock error.
     "margin" => NoMargin,
     /// A silent host is declared down after two heartbeats, as in a simple failure detector.
-    "expiry" => BelieveAtOnce,
+    "expiry" => ShortExpiry,
     /// Slices are acquired regardless of the other hosts' views.
     "agreement" => NoAgreement,
     /// A slice is released in the report before it is released in the kernel.
-    "release-first" => WordsFirst,
+    "release-first" => ReportBeforeRelease,
     /// A host keeps serving after a stall or after its lease has expired.
     "guards" => NoGuards,
     /// All incarnations of a host are treated as the same one.
@@ -33,37 +33,37 @@ rules! {
     /// The lease starts at the last report sent, whether or not another host has received it.
     "acknowledgements" => NoAcknowledgements,
     /// A peer that has been silent for a heartbeat no longer limits the lease.
-    "prompt-answers" => SilenceIsDeath,
+    "prompt-answers" => IgnoreSilentPeers,
     /// The lease is never shortened, even if a host reappears and does not acknowledge us.
     "shrinking-lease" => LeaseNeverShrinks,
     /// A host keeps its lease when it first hears from a joining host that is about to serve.
-    "candidates" => CandidatesUnheeded,
+    "candidates" => IgnoreCandidates,
     /// A renewal counts before the kernel confirms it.
     "confirmed-renewals" => RenewalsUnconfirmed,
     /// A host that receives no frames keeps serving.
-    "deafness" => DeafGoesOn,
+    "deafness" => ServeWhileIsolated,
     /// Peers wait for a host that reports being isolated.
-    "deaf-unawaited" => DeafAwaited,
+    "deaf-unawaited" => WaitForIsolatedPeers,
     /// A joining host listens for only one expiry period when a peer is missing.
     "long-listening" => ShortListening,
     /// A joining host treats any report from a peer as an acknowledgement.
-    "answered-joining" => HeardIsAnswered,
+    "answered-joining" => ReportCountsAsAck,
     /// A view counts as a vote even if there are live hosts outside it.
-    "votes" => VotesAnyway,
+    "votes" => AlwaysVote,
     /// Agreement ignores hosts with a different config, even if they hold slices.
-    "other-definitions" => DefinitionsUnheeded,
+    "other-definitions" => IgnoreOtherConfigs,
     /// The old owner reassigns slices that another host has already acquired through its relay.
-    "handed" => HandedForgotten,
+    "handed" => ForgetHandedOver,
     /// The peers' acknowledgements are lost on restart.
-    "restart-handover" => RestartForgets,
+    "restart-handover" => RestartLosesAcks,
     /// The checkpoint omits silent peers.
-    "kept-silence" => SilenceForgotten,
+    "kept-silence" => CheckpointOmitsSilentPeers,
     /// Time spent stalled counts towards the listening period.
-    "awake-listening" => SleepListens,
+    "awake-listening" => StallCountsAsListening,
     /// Acknowledgements from an earlier entry into a view also count when the view is entered again.
-    "fresh-answers" => OldAnswers,
+    "fresh-answers" => StaleAcks,
     /// Slices that peers relay to a third host are ignored.
-    "relays" => RelaysUnheeded,
+    "relays" => IgnoreRelays,
     /// Connections that belong to other hosts are reset.
     "silence" => ResetsAll,
     /// The new owner of a failed host's slice resets unknown connections without waiting for the other hosts'
@@ -74,11 +74,11 @@ rules! {
     /// A host without a majority takes over as soon as the hosts that it can reach agree.
     "announced-takeover" => TakesOverUnannounced,
     /// A majority's lease ignores hosts that may take over alone.
-    "lone-hosts" => LoneHostsUnheeded,
+    "lone-hosts" => IgnoreLoneHosts,
     /// A host rejoins immediately after a connectivity problem.
-    "aside" => NeverAside,
+    "aside" => NoHoldDown,
     /// A host keeps its slices even if it receives no client traffic.
-    "blindness" => BlindServes,
+    "blindness" => ServeWithoutDelivery,
     /// With [`super::Partition::Majority`], acknowledgements count immediately, without a probation period.
     "probation" => NoProbation,
 }

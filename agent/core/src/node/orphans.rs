@@ -16,7 +16,7 @@ use core::time::Duration;
 use serde::Serialize;
 
 use super::{Action, Broken, Node};
-use crate::report::{Claims, Report, Stamp, add, of};
+use crate::report::{Claims, Report, Stamp, merge_claims, service_slices};
 use crate::slices::SliceSet;
 use crate::time::Time;
 
@@ -41,12 +41,12 @@ pub(super) struct Orphans {
 }
 
 /// Maximum interval between requests for the same lists. Hosts with such slices scan conntrack this often anyway.
-pub const PAUSE_MAX: Duration = Duration::from_secs(1);
+pub const MAX_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Orphans {
     /// Returns the slices of `service` that `host` has listed.
     fn listed(&self, host: &str, service: &str) -> &SliceSet {
-        of_host(&self.listed, host, service)
+        slices_for_host(&self.listed, host, service)
     }
 
     /// Starts a new request round, which invalidates any lists that are still in flight.
@@ -57,33 +57,33 @@ impl Orphans {
 
     /// Drops the lists for slices that we release, because their new owner may accept connections that are not in any
     /// list.
-    pub(super) fn given_up(&mut self, slices: &Claims, next_seq: u64) {
+    pub(super) fn handle_release(&mut self, slices: &Claims, next_seq: u64) {
         if self.slices.is_empty() || slices.is_empty() {
             return;
         }
         self.new_round(next_seq);
         for claims in self.listed.values_mut() {
             for (service, gone) in slices {
-                claims.entry(service.clone()).and_modify(|listed| *listed = listed.minus(gone));
+                claims.entry(service.clone()).and_modify(|listed| *listed = listed.difference(gone));
             }
         }
     }
 
     /// Resets the state for a new incarnation, keeping the orphaned slices and dropping all lists.
-    pub(super) fn begin(&mut self) {
+    pub(super) fn reset(&mut self) {
         let (slices, until) = (core::mem::take(&mut self.slices), self.until);
         *self = Orphans { slices, until, ..Orphans::default() };
     }
 
     /// Drops all lists after a config change, because they were built for different ports.
-    pub(super) fn forget_lists(&mut self, next_seq: u64) {
+    pub(super) fn clear_lists(&mut self, next_seq: u64) {
         self.new_round(next_seq);
         self.listed.clear();
     }
 
     /// Drops the lists from a host that was silent. It may have taken over our slices in the meantime and accepted
     /// connections in them.
-    pub(super) fn forget_lists_of(&mut self, host: &str, next_seq: u64) {
+    pub(super) fn clear_lists_from(&mut self, host: &str, next_seq: u64) {
         if !self.slices.is_empty() {
             self.new_round(next_seq);
             self.listed.remove(host);
@@ -112,48 +112,49 @@ impl Orphans {
     }
 
     /// Returns whether a request for these lists is due, and schedules the next one if so.
-    fn is_time(&mut self, now: Time, wanted: BTreeMap<String, Claims>, shortest: Duration) -> bool {
+    fn is_request_due(&mut self, now: Time, wanted: BTreeMap<String, Claims>, shortest: Duration) -> bool {
         let is_new = |host, (service, slices): (&String, &SliceSet)| {
-            !slices.minus(of_host(&self.asked, host, service)).is_empty()
+            !slices.difference(slices_for_host(&self.asked, host, service)).is_empty()
         };
         let more = wanted.iter().any(|(host, claims)| claims.iter().any(|claim| is_new(host, claim)));
         if !more && self.ask_at.is_some_and(|at| now < at) {
             return false;
         }
         let same = wanted == self.asked;
-        self.pause = if same { (self.pause * 2).min(PAUSE_MAX) } else { shortest };
+        self.pause = if same { (self.pause * 2).min(MAX_REQUEST_INTERVAL) } else { shortest };
         self.asked = wanted;
         self.ask_at = Some(now + self.pause);
         true
     }
 }
 
-fn of_host<'a>(claims: &'a BTreeMap<String, Claims>, host: &str, service: &str) -> &'a SliceSet {
+fn slices_for_host<'a>(claims: &'a BTreeMap<String, Claims>, host: &str, service: &str) -> &'a SliceSet {
     static NONE: Claims = Claims::new();
-    of(claims.get(host).unwrap_or(&NONE), service)
+    service_slices(claims.get(host).unwrap_or(&NONE), service)
 }
 
 impl Node {
     /// Records that a host has failed and that the connections in its slices are lost.
-    pub(super) fn record_death(&mut self, now: Time, report: &Report) {
+    pub(super) fn record_host_failure(&mut self, now: Time, report: &Report) {
         for claims in [&report.claims, &report.moving].into_iter().chain(report.relayed.values()) {
-            for (service, slices) in claims.iter().filter(|(service, _)| self.connections.follows(service)) {
-                self.orphans.slices.entry(service.clone()).or_default().add(slices);
+            for (service, slices) in claims.iter().filter(|(service, _)| self.connections.is_tracked(service))
+            {
+                self.orphans.slices.entry(service.clone()).or_default().union_with(slices);
             }
         }
         self.orphans.until = now + self.connections.follow.drain_timeout;
         // Trigger a report so that the checkpoint is saved for the next agent. Nothing else would trigger one if the
         // failed host was never in our view.
-        self.outbox.tell_all();
+        self.outbox.queue_broadcast();
     }
 
     /// Records the slices that have sessions on other hosts.
     pub(super) fn record_sessions(&mut self, now: Time) {
         for service in &self.connections.follow.sessions {
             let Some(held) = self.held.get(service) else { continue };
-            let new = held.shared.minus(of(&self.orphans.slices, service));
+            let new = held.shared.difference(service_slices(&self.orphans.slices, service));
             if !new.is_empty() {
-                self.orphans.slices.entry(service.clone()).or_default().add(&new);
+                self.orphans.slices.entry(service.clone()).or_default().union_with(&new);
                 self.orphans.until = now + self.connections.follow.drain_timeout;
                 self.moves_stale = true;
             }
@@ -161,7 +162,7 @@ impl Node {
     }
 
     /// Drops the lists from failed hosts, once all hosts agree on which ones are alive.
-    pub(super) fn forget_lists_of_the_dead(&mut self) {
+    pub(super) fn clear_lists_from_down_hosts(&mut self) {
         let peers = &self.peers;
         self.orphans.listed.retain(|host, _| peers.get(host).is_some_and(|peer| peer.alive));
     }
@@ -172,8 +173,8 @@ impl Node {
     }
 
     /// Returns whether a list responds to a round earlier than [`Node::list_round`].
-    pub fn is_late(&self, round: Stamp) -> bool {
-        round != self.list_round() && !self.broken(Broken::StaleLists)
+    pub fn is_stale_round(&self, round: Stamp) -> bool {
+        round != self.list_round() && !self.is_rule_disabled(Broken::StaleLists)
     }
 
     /// Returns whether a host's connection list for a slice is still needed.
@@ -183,9 +184,9 @@ impl Node {
 
     /// Returns the slices in `wanted` whose local connections can be listed from a scan that started at `scanned_at`.
     /// These are the slices that had stopped accepting new connections by then.
-    pub fn listable(&self, wanted: &Claims, scanned_at: Time) -> Claims {
+    pub fn listable_slices(&self, wanted: &Claims, scanned_at: Time) -> Claims {
         let closed = |service: &String, slice: u32| {
-            let since = self.moving().get(service).and_then(|slices| slices.get(&slice));
+            let since = self.moving_slices().get(service).and_then(|slices| slices.get(&slice));
             since.is_some_and(|&since| since < scanned_at)
         };
         let fit = wanted.iter().map(|(service, slices)| {
@@ -195,47 +196,51 @@ impl Node {
     }
 
     /// Records that a host has listed its connections in these slices.
-    pub(super) fn take_list(&mut self, host: String, round: Stamp, slices: &Claims) {
-        if self.is_late(round) || self.orphans.slices.is_empty() {
+    pub(super) fn handle_list(&mut self, host: String, round: Stamp, slices: &Claims) {
+        if self.is_stale_round(round) || self.orphans.slices.is_empty() {
             return;
         }
-        let ours = slices.iter().map(|(s, slices)| (s.clone(), slices.and(&self.stays(s)))).collect();
-        add(self.orphans.listed.entry(host).or_default(), &ours);
+        let ours = slices
+            .iter()
+            .map(|(s, slices)| (s.clone(), slices.intersection(&self.retained_slices(s))))
+            .collect();
+        merge_claims(self.orphans.listed.entry(host).or_default(), &ours);
         self.moves_stale = true;
     }
 
     /// Returns the `shared` slices for which all lists have been received.
-    pub(super) fn heir(&self, service: &str, shared: &SliceSet) -> SliceSet {
-        let mut heir = shared.and(of(&self.orphans.slices, service));
-        if !self.knows_all_movers() {
-            heir = heir.and(&self.held.get(service).map(|held| held.heir.clone()).unwrap_or_default());
+    pub(super) fn successor_slices(&self, service: &str, shared: &SliceSet) -> SliceSet {
+        let mut successor = shared.intersection(service_slices(&self.orphans.slices, service));
+        if !self.has_all_connection_reports() {
+            successor = successor
+                .intersection(&self.held.get(service).map(|held| held.successor.clone()).unwrap_or_default());
         }
-        if heir.is_empty() || self.broken(Broken::NoLists) {
-            return heir;
+        if successor.is_empty() || self.is_rule_disabled(Broken::NoLists) {
+            return successor;
         }
-        for (host, moving) in self.movers(service) {
-            heir = heir.minus(&moving.minus(self.orphans.listed(host, service)));
+        for (host, moving) in self.hosts_with_moving_slices(service) {
+            successor = successor.difference(&moving.difference(self.orphans.listed(host, service)));
         }
-        heir
+        successor
     }
 
     /// Returns the lists that the kernel needs for the `heir` slices, as a set of slices per host.
     ///
     /// The current lists are kept until all hosts agree, because a host that only we consider down may still be alive
     /// and have connections.
-    pub(super) fn lists_for(&self, service: &str, heir: &SliceSet) -> BTreeMap<String, SliceSet> {
+    pub(super) fn lists_for(&self, service: &str, successor: &SliceSet) -> BTreeMap<String, SliceSet> {
         let known = self
             .held
             .get(service)
-            .filter(|_| !self.knows_all_movers())
+            .filter(|_| !self.has_all_connection_reports())
             .into_iter()
             .flat_map(|held| &held.listed);
         let known = known.map(|(host, slices)| (host.as_str(), slices));
         let mut lists: BTreeMap<String, SliceSet> = BTreeMap::new();
-        for (host, slices) in known.chain(self.movers(service)) {
-            let wanted = heir.and(slices);
+        for (host, slices) in known.chain(self.hosts_with_moving_slices(service)) {
+            let wanted = successor.intersection(slices);
             if !wanted.is_empty() {
-                lists.entry(host.into()).or_default().add(&wanted);
+                lists.entry(host.into()).or_default().union_with(&wanted);
             }
         }
         lists
@@ -243,13 +248,13 @@ impl Node {
 
     /// Returns the slices that we accept and will still accept after the pending change. Lists for slices that we
     /// release can become incomplete immediately.
-    pub(super) fn stays(&self, service: &str) -> SliceSet {
+    pub(super) fn retained_slices(&self, service: &str) -> SliceSet {
         let target = self.pending.as_ref().map_or(&self.held, |pending| &pending.target);
         target.get(service).map(|held| held.accepted.clone()).unwrap_or_default()
     }
 
     /// Requests any missing lists.
-    pub(super) fn ask_for_lists(&mut self, now: Time) {
+    pub(super) fn request_lists(&mut self, now: Time) {
         if self.orphans.slices.is_empty() {
             return;
         }
@@ -266,9 +271,9 @@ impl Node {
         }
         let mut wanted: BTreeMap<String, Claims> = BTreeMap::new();
         for (service, orphaned) in &self.orphans.slices {
-            let ours = self.stays(service).and(orphaned);
-            for (host, moving) in self.movers(service) {
-                let missing = ours.and(moving).minus(self.orphans.listed(host, service));
+            let ours = self.retained_slices(service).intersection(orphaned);
+            for (host, moving) in self.hosts_with_moving_slices(service) {
+                let missing = ours.intersection(moving).difference(self.orphans.listed(host, service));
                 if !missing.is_empty() {
                     wanted.entry(host.into()).or_default().insert(service.clone(), missing);
                 }
@@ -277,10 +282,10 @@ impl Node {
         if wanted.is_empty() {
             self.orphans.ask_at = None;
             self.orphans.asked.clear();
-        } else if self.orphans.is_time(now, wanted, self.timing.heartbeat * 2) {
+        } else if self.orphans.is_request_due(now, wanted, self.timing.heartbeat * 2) {
             let round = self.list_round();
             let asked = self.orphans.asked.iter();
-            let asks = asked.map(|(host, slices)| Action::AskForConnections {
+            let asks = asked.map(|(host, slices)| Action::RequestConnections {
                 host: host.clone(),
                 round,
                 slices: slices.clone(),
@@ -291,8 +296,9 @@ impl Node {
 
     /// Returns the live hosts, with any config, that have connections in moved slices of `service`, along with those
     /// slices.
-    fn movers(&self, service: &str) -> impl Iterator<Item = (&str, &SliceSet)> {
-        self.all_living().filter_map(move |report| Some((report.host.as_str(), report.moving.get(service)?)))
+    fn hosts_with_moving_slices(&self, service: &str) -> impl Iterator<Item = (&str, &SliceSet)> {
+        self.live_reports()
+            .filter_map(move |report| Some((report.host.as_str(), report.moving.get(service)?)))
     }
 }
 
@@ -301,7 +307,7 @@ mod tests {
     use super::*;
     use crate::service::Service;
     use crate::time::Timing;
-    use crate::view::{Cluster, DefinitionId};
+    use crate::view::{Cluster, ConfigId};
 
     const SLICE: u32 = 1;
 
@@ -312,7 +318,7 @@ mod tests {
     fn lone() -> Node {
         let cluster = Cluster {
             name: "test".into(),
-            definition: DefinitionId([7; 16]),
+            config: ConfigId([7; 16]),
             slices: 16,
             hosts: [("a".into(), 1)].into(),
             services: [Service::shared("dns")].into(),
@@ -327,9 +333,9 @@ mod tests {
         let mut node = lone();
         node.orphans.slices = claims();
         // Slices are released after two hours of heartbeats.
-        node.orphans.given_up(&claims(), 72_000);
+        node.orphans.handle_release(&claims(), 72_000);
         assert_eq!(node.list_round(), Stamp { incarnation: 5, seq: 72_000 });
-        node.begin(Time::default(), 6);
+        node.start_incarnation(Time::default(), 6);
         assert_eq!(node.list_round(), Stamp { incarnation: 6, seq: 0 });
         assert_eq!(*node.orphans.slices(), claims());
     }
@@ -345,8 +351,8 @@ mod tests {
             let (round, a) = (node.list_round(), peer(&mut node, "a"));
             a.heard = NOW - ms(silent_ms);
             let (report, stamp) = (a.report.clone(), Stamp { seq: 11, ..a.stamp });
-            node.hear(NOW, crate::report::Heard { report, stamp, acknowledged: None });
-            assert_eq!((node.needs_list("a", "dns", SLICE), !node.is_late(round)), (counts, counts));
+            node.handle_report(NOW, crate::report::ReceivedReport { report, stamp, acknowledged: None });
+            assert_eq!((node.needs_list("a", "dns", SLICE), !node.is_stale_round(round)), (counts, counts));
         }
     }
 
@@ -369,12 +375,17 @@ mod tests {
         let mut orphans = Orphans::default();
         let wanted = BTreeMap::from([("b".into(), claims())]);
         let mut asks = |from: u64, to: u64| {
-            let is_time =
-                |tick: &u64| orphans.is_time(Time::from_millis(100 * tick), wanted.clone(), PAUSE_MAX / 5);
+            let is_time = |tick: &u64| {
+                orphans.is_request_due(
+                    Time::from_millis(100 * tick),
+                    wanted.clone(),
+                    MAX_REQUEST_INTERVAL / 5,
+                )
+            };
             let asks = (from..to).filter(is_time).count();
             // Releasing slices invalidates lists in flight, so the remaining ones are requested again immediately.
             orphans.slices = claims();
-            orphans.given_up(&claims(), 1);
+            orphans.handle_release(&claims(), 1);
             asks
         };
         let minute = asks(1, 600);

@@ -11,8 +11,8 @@ use alloc::string::String;
 use serde::Serialize;
 
 use super::handover::relayed;
-use super::{Action, LARGE, Node, Phase, Recipients};
-use crate::report::{Claims, Extras, More, Report, SPEAKS};
+use super::{Action, LARGE_CLUSTER, Node, Phase, Recipients};
+use crate::report::{Claims, Extras, PROTOCOL_VERSION, Report, ReportExtension};
 use crate::slice_states;
 use crate::slices::SliceSet;
 
@@ -21,12 +21,12 @@ use crate::slices::SliceSet;
 /// The limit is sixteen heartbeats' worth, but lower in a large cluster, because when all hosts have updates each one
 /// must read as many datagrams as it may send. A host failure costs each host two heartbeats' worth: one to report its
 /// new view and one to acknowledge the views of all peers.
-fn news_max(peers: usize) -> usize {
+fn max_updates(peers: usize) -> usize {
     (peers * 16).min(128.max(peers * 2))
 }
 
 /// If more than this many hosts are waiting for our report, one frame to all hosts is cheaper than a datagram to each.
-const FEW: usize = 3;
+const MAX_UNICAST_RECIPIENTS: usize = 3;
 
 /// Reports to send at the end of the step.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -42,7 +42,7 @@ pub(super) struct Outbox {
 impl Outbox {
     pub(super) fn new(hosts: usize) -> Self {
         let peers = hosts.saturating_sub(1);
-        Outbox { peers, left: news_max(peers), ..Outbox::default() }
+        Outbox { peers, left: max_updates(peers), ..Outbox::default() }
     }
 
     /// Updates the cluster size.
@@ -51,19 +51,19 @@ impl Outbox {
     }
 
     /// Queues a report to all hosts.
-    pub(super) fn tell_all(&mut self) {
+    pub(super) fn queue_broadcast(&mut self) {
         self.to_all = true;
     }
 
     /// Queues a report to one host.
-    pub(super) fn tell(&mut self, host: String) {
+    pub(super) fn queue_unicast(&mut self, host: String) {
         self.to.insert(host);
     }
 
     /// Queues a heartbeat. In a large cluster, a host that `is_late` sends its updates only with heartbeats.
-    pub(super) fn beat(&mut self, is_late: bool) {
+    pub(super) fn queue_heartbeat(&mut self, is_late: bool) {
         self.heartbeat = true;
-        self.left = if is_late && self.peers >= LARGE { 0 } else { news_max(self.peers) };
+        self.left = if is_late && self.peers >= LARGE_CLUSTER { 0 } else { max_updates(self.peers) };
     }
 
     /// Drops all queued reports.
@@ -80,14 +80,14 @@ impl Node {
         if matches!(self.phase, Phase::Starting | Phase::Left) {
             return self.outbox.clear();
         }
-        let wanted = self.outbox.to_all || self.outbox.to.len() > FEW;
+        let wanted = self.outbox.to_all || self.outbox.to.len() > MAX_UNICAST_RECIPIENTS;
         let all = self.outbox.heartbeat || wanted && self.outbox.left >= self.outbox.peers;
         if all {
             if !self.outbox.heartbeat {
                 self.outbox.left -= self.outbox.peers;
             }
             self.publish(Recipients::All);
-        } else if self.outbox.to.len() <= FEW {
+        } else if self.outbox.to.len() <= MAX_UNICAST_RECIPIENTS {
             // If more hosts than this are waiting, they get the next heartbeat instead.
             while self.outbox.left > 0
                 && let Some(host) = self.outbox.to.pop_first()
@@ -111,28 +111,30 @@ impl Node {
     /// Builds this host's report.
     pub fn report(&self) -> Report {
         // Include hosts that are down, so that one that comes back can see that we stopped hearing from it.
-        let heard = self.peers.iter().map(|(n, p)| (n.clone(), p.answer()));
-        let outsiders = self.outsiders.iter().map(|(n, o)| (n.clone(), o.answer()));
+        let heard = self.peers.iter().map(|(n, p)| (n.clone(), p.ack()));
+        let outsiders = self.unlisted_hosts.iter().map(|(n, o)| (n.clone(), o.ack()));
         Report {
             host: self.me.clone(),
             stamp: self.stamp,
-            definition: self.cluster.definition,
+            config: self.cluster.config,
             mac: self.mac,
             state: self.state(),
             weight: self.weight,
-            deaf: self.deaf,
+            isolated: self.isolated,
             candidate: self.candidate_since.is_some() || self.may_take_over_alone(),
-            view: self.view.as_ref().filter(|v| self.hears_nobody_outside(v)).map(|v| v.id),
+            view: self.view.as_ref().filter(|v| self.view_covers_serving_peers(v)).map(|v| v.id),
             drained: self.drained.clone(),
-            ill: self.ill.clone(),
+            health_failures: self.health_failures.clone(),
             holds: self.holds.clone(),
-            blind: self.is_blind(),
-            sight: self.sight.clone(),
-            staged: self.staged.as_ref().map(|s| s.cluster.definition),
-            claims: slice_states::pick(&self.held, |h| h.accepted.clone()),
+            no_delivery: self.has_delivery_failure(),
+            delivery: self.delivery.clone(),
+            staged: self.staged.as_ref().map(|s| s.cluster.config),
+            claims: slice_states::select_per_service(&self.held, |h| h.accepted.clone()),
             relayed: relayed(&self.held),
-            ready: filled(self.ready.iter().map(|(service, slices)| (service, slices.clone()))),
-            moving: filled(self.held.iter().map(|(service, held)| (service, held.connections()))),
+            ready: non_empty_claims(self.ready.iter().map(|(service, slices)| (service, slices.clone()))),
+            moving: non_empty_claims(
+                self.held.iter().map(|(service, held)| (service, held.connection_only_slices())),
+            ),
             left: self.connections.left,
             heard: heard.chain(outsiders).collect(),
         }
@@ -141,19 +143,23 @@ impl Node {
 
 impl Node {
     /// Returns the additional fields that this host attaches to its reports, as far as the core knows them.
-    pub fn more(&self) -> More {
-        More { speaks: SPEAKS, findings: self.findings.clone(), ..More::default() }
+    pub fn report_extension(&self) -> ReportExtension {
+        ReportExtension {
+            protocol_version: PROTOCOL_VERSION,
+            probe_results: self.probe_results.clone(),
+            ..ReportExtension::default()
+        }
     }
 
     /// Returns the latest protocol version that a peer supports.
-    pub fn speaks(&self, host: &str) -> u8 {
-        self.more_of(host).speaks
+    pub fn protocol_version(&self, host: &str) -> u8 {
+        self.report_extension_for(host).protocol_version
     }
 
     /// Returns the additional fields that a peer attaches to its reports.
-    pub fn more_of(&self, host: &str) -> &More {
-        static NOTHING: More = More::nothing();
-        self.more.get(host).unwrap_or(&NOTHING)
+    pub fn report_extension_for(&self, host: &str) -> &ReportExtension {
+        static NOTHING: ReportExtension = ReportExtension::empty();
+        self.extensions.get(host).unwrap_or(&NOTHING)
     }
 
     /// Returns a host's report fields that were added in protocol version 9.
@@ -163,7 +169,7 @@ impl Node {
 }
 
 /// Collects claims, omitting services that have no slices.
-fn filled<'a>(claims: impl Iterator<Item = (&'a String, SliceSet)>) -> Claims {
+fn non_empty_claims<'a>(claims: impl Iterator<Item = (&'a String, SliceSet)>) -> Claims {
     claims.filter(|(_, slices)| !slices.is_empty()).map(|(s, slices)| (s.clone(), slices)).collect()
 }
 
@@ -185,11 +191,11 @@ mod tests {
             // After a stall, a host reads its sockets before it sends a heartbeat.
             [at, at + ms(40)].into_iter().for_each(|now| node.handle(now, Input::Tick));
             actions(&mut node);
-            node.outbox.tell_all();
+            node.outbox.queue_broadcast();
             actions(&mut node).iter().any(|action| matches!(action, Action::Publish { .. }))
         };
-        assert!(tells_at_once(LARGE, 100));
-        assert!(!tells_at_once(LARGE, 200));
-        assert!(tells_at_once(LARGE - 1, 200));
+        assert!(tells_at_once(LARGE_CLUSTER, 100));
+        assert!(!tells_at_once(LARGE_CLUSTER, 200));
+        assert!(tells_at_once(LARGE_CLUSTER - 1, 200));
     }
 }

@@ -19,15 +19,15 @@ pub enum Partition {
 
 impl Partition {
     /// Returns whether the hosts that satisfy `present` may serve without the others.
-    pub fn suffices(self, cluster: &Cluster, present: impl Fn(&String) -> bool) -> bool {
+    pub fn allows_serving(self, cluster: &Cluster, present: impl Fn(&String) -> bool) -> bool {
         let count = cluster.hosts.keys().filter(|h| present(h)).count();
         let has_first = cluster.hosts.keys().next().is_some_and(present);
-        self == Partition::Serve || Self::is_most(count, cluster.hosts.len(), has_first)
+        self == Partition::Serve || Self::is_quorum(count, cluster.hosts.len(), has_first)
     }
 
     /// Returns whether `count` out of `all` hosts form a quorum. Exactly half is enough if it includes the first host
     /// by name, which can only be true for one of the two halves.
-    pub(super) fn is_most(count: usize, all: usize, has_first: bool) -> bool {
+    pub(super) fn is_quorum(count: usize, all: usize, has_first: bool) -> bool {
         count * 2 > all || count * 2 == all && has_first
     }
 }
@@ -35,14 +35,14 @@ impl Partition {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::view::DefinitionId;
+    use crate::view::ConfigId;
     use alloc::string::ToString;
     use alloc::vec::Vec;
 
     fn cluster(hosts: &[&str]) -> Cluster {
         Cluster {
             name: "test".into(),
-            definition: DefinitionId([0; 16]),
+            config: ConfigId([0; 16]),
             slices: 16,
             hosts: hosts.iter().map(|h| (h.to_string(), 1)).collect(),
             services: Vec::new(),
@@ -55,8 +55,9 @@ mod tests {
         for size in 1..=names.len() {
             let cluster = cluster(&names[..size]);
             let side = |bits: u32| {
-                Partition::Majority
-                    .suffices(&cluster, |h| bits & (1 << names.iter().position(|n| n == h).unwrap()) != 0)
+                Partition::Majority.allows_serving(&cluster, |h| {
+                    bits & (1 << names.iter().position(|n| n == h).unwrap()) != 0
+                })
             };
             for one in 0..1u32 << size {
                 for other in 0..1u32 << size {
@@ -70,8 +71,8 @@ mod tests {
     #[test]
     fn first_host_breaks_tie_in_even_split() {
         let cluster = cluster(&["a", "b"]);
-        assert!(Partition::Majority.suffices(&cluster, |h| h == "a"));
-        assert!(!Partition::Majority.suffices(&cluster, |h| h == "b"));
-        assert!(Partition::Serve.suffices(&cluster, |h| h == "b"));
+        assert!(Partition::Majority.allows_serving(&cluster, |h| h == "a"));
+        assert!(!Partition::Majority.allows_serving(&cluster, |h| h == "b"));
+        assert!(Partition::Serve.allows_serving(&cluster, |h| h == "b"));
     }
 }

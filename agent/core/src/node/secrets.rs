@@ -21,7 +21,7 @@ pub(super) struct OtherSecret {
 
 impl Node {
     /// Records a datagram from a configured host's address that failed authentication.
-    pub(super) fn hear_other_secret(&mut self, now: Time, host: String) {
+    pub(super) fn handle_unauthenticated(&mut self, now: Time, host: String) {
         let new = OtherSecret { first_heard: now, last_heard: now };
         self.unauthenticated.entry(host).or_insert(new).last_heard = now;
     }
@@ -30,19 +30,21 @@ impl Node {
     pub(super) fn wait_for_other_secret(&self, now: Time, missing: &[String]) -> Option<HoldReason> {
         let others = || self.unauthenticated.iter().filter(|(host, _)| missing.contains(host));
         let newest = others().map(|(_, other)| other.first_heard).max()?;
-        if self.is_majority(|_| true) || self.peers.values().any(|p| p.alive && p.report.state.serves()) {
+        if self.is_majority(|_| true) || self.peers.values().any(|p| p.alive && p.report.state.is_serving()) {
             return None;
         }
         let hosts: Vec<String> = others().map(|(host, _)| host.clone()).collect();
         let our_first =
-            self.configured().filter(|p| p.alive).map(|p| &p.report.host).fold(&self.me, Ord::min);
+            self.configured_peers().filter(|p| p.alive).map(|p| &p.report.host).fold(&self.me, Ord::min);
         let ahead = hosts.iter().filter(|host| *host < our_first).count() as u32;
         // A host that does not hear from us starts serving after its listening period, so the first turn must end later
         // than that. Each turn ends with one expiry period as a candidate, which tells the hosts after us to keep
         // waiting.
-        let turn = self.listening() + self.timing.silence();
+        let turn = self.listening_period() + self.timing.silence_timeout();
         let end = newest + (turn + self.expiry()) * ahead + turn;
-        if hosts.iter().any(|host| self.serve_apart.contains_key(host)) || now + self.expiry() < end {
+        if hosts.iter().any(|host| self.serving_with_other_secret.contains_key(host))
+            || now + self.expiry() < end
+        {
             return Some(HoldReason::Secret { hosts });
         }
         let has_announced = self.candidate_since.is_some_and(|since| now.since(since) >= self.expiry());

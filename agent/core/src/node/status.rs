@@ -12,7 +12,7 @@ use crate::report::{Claims, HostState, Report, Stamp};
 use crate::service::{Ineligible, Service};
 use crate::slice_states::{self, ServiceSlices};
 use crate::time::Time;
-use crate::view::{DefinitionId, ViewId};
+use crate::view::{ConfigId, ViewId};
 
 /// The status of the cluster as seen by one host.
 #[derive(Clone, Debug)]
@@ -46,7 +46,7 @@ pub struct HostStatus {
     pub heard_ms: Option<u64>,
     /// The age in milliseconds of our acknowledged report at the time when the host's last report arrived, or `None` if
     /// it has acknowledged none.
-    pub answered_ms: Option<u64>,
+    pub ack_delay_ms: Option<u64>,
     /// The host's last report. If it has never been heard from, this is an empty report in the joining state.
     pub report: Arc<Report>,
     /// The reason why the host owns no slices, keyed by service. Services in which it owns slices are omitted.
@@ -75,10 +75,11 @@ impl Node {
         let services = self.cluster.service_names().map(|name| {
             let none = ServiceSlices::default();
             let held = self.held.get(name).unwrap_or(&none);
-            let mine = self.mine(name);
-            let moves = held.all_relaying().or(&held.incoming).or(&held.taking);
-            let unsettled = held.accepted.minus(&mine).or(&mine.minus(&held.accepted)).or(&moves).len();
-            let (owned, moving) = (held.accepted.len(), held.connections().len());
+            let mine = self.assigned_slices(name);
+            let moves = held.all_relaying().union(&held.incoming).union(&held.taking);
+            let unsettled =
+                held.accepted.difference(&mine).union(&mine.difference(&held.accepted)).union(&moves).len();
+            let (owned, moving) = (held.accepted.len(), held.connection_only_slices().len());
             let drained = self.drained.contains(name);
             ServiceStatus { name: name.clone(), owned, unsettled, moving, drained }
         });
@@ -91,7 +92,7 @@ impl Node {
             hosts: self.hosts(now),
             services: services.collect(),
             unauthenticated: self.unauthenticated.keys().cloned().collect(),
-            other_version: self.other_version(|_| true),
+            other_version: self.other_version_hosts(|_| true),
         }
     }
 
@@ -105,8 +106,8 @@ impl Node {
                 _ if *name == self.me => (Some(0), Arc::new(self.report())),
                 Some(peer) => (Some(now.since(peer.heard).as_millis() as u64), Arc::clone(&peer.report)),
                 None => {
-                    let definition = self.cluster.definition;
-                    let plain = Report::plain(name.clone(), Stamp::default(), definition, HostState::Joining);
+                    let config = self.cluster.config;
+                    let plain = Report::minimal(name.clone(), Stamp::default(), config, HostState::Joining);
                     (None, Arc::new(Report { weight, ..plain }))
                 }
             };
@@ -115,9 +116,9 @@ impl Node {
             };
             let answered = |p: &Peer| Some(p.heard.since(p.basis?).as_millis() as u64);
             HostStatus {
-                answered_ms: self.peers.get(name).and_then(answered),
+                ack_delay_ms: self.peers.get(name).and_then(answered),
                 name: name.clone(),
-                alive: *name == self.me || self.hears(name),
+                alive: *name == self.me || self.is_peer_alive(name),
                 heard_ms,
                 report,
                 ineligible: ineligible.iter().filter_map(why).collect(),
@@ -127,17 +128,17 @@ impl Node {
     }
 
     /// Returns a peer's last report if the peer was heard from within the expiry period.
-    pub fn living(&self, host: &str) -> Option<&Report> {
+    pub fn live_report(&self, host: &str) -> Option<&Report> {
         self.peers.get(host).filter(|p| p.alive).map(|p| &*p.report)
     }
 
     /// Returns whether a peer was heard from within the expiry period.
-    pub fn hears(&self, host: &str) -> bool {
-        self.living(host).is_some()
+    pub fn is_peer_alive(&self, host: &str) -> bool {
+        self.live_report(host).is_some()
     }
 
     /// Returns the MAC address of a peer's service interface, according to its last report.
-    pub fn mac_of(&self, host: &str) -> Option<[u8; 6]> {
+    pub fn peer_mac(&self, host: &str) -> Option<[u8; 6]> {
         self.peers.get(host).map(|p| p.report.mac).filter(|mac| *mac != [0; 6])
     }
 
@@ -153,7 +154,7 @@ impl Node {
     /// The table is based on the last agreed view or, without agreement, on the last view that was stable for a
     /// heartbeat. Returns `None` while this host is joining for the first time.
     pub fn table(&self, service: &str) -> Option<&Table> {
-        self.tables.present()?.get(service)
+        self.tables.current()?.get(service)
     }
 
     /// Returns this host's phase.
@@ -173,8 +174,8 @@ impl Node {
     }
 
     /// Returns the ID of the active config.
-    pub fn definition(&self) -> DefinitionId {
-        self.cluster.definition
+    pub fn config(&self) -> ConfigId {
+        self.cluster.config
     }
 
     /// Returns the claims of all hosts that may be alive, including this one.
@@ -188,6 +189,6 @@ impl Node {
 
     /// Returns the slices in which this host's kernel may be accepting new flows.
     pub fn own_claims(&self) -> Claims {
-        slice_states::pick(&self.held, |h| h.accepted.clone())
+        slice_states::select_per_service(&self.held, |h| h.accepted.clone())
     }
 }

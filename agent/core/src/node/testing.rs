@@ -5,19 +5,19 @@ use alloc::sync::Arc;
 use alloc::vec;
 use core::time::Duration;
 
-use super::membership::{Known, Peer};
+use super::membership::{Peer, PeerAckState};
 use super::{Action, Node, Phase};
-use crate::report::{HostState, More, Report, SPEAKS, Stamp};
+use crate::report::{HostState, PROTOCOL_VERSION, Report, ReportExtension, Stamp};
 use crate::service::Service;
 use crate::slices::SliceSet;
 use crate::time::{Time, Timing};
-use crate::view::{Cluster, DefinitionId};
+use crate::view::{Cluster, ConfigId};
 
 /// The time at which a test starts.
 pub(super) const NOW: Time = Time::from_millis(100_000);
 
 /// The config that all hosts use.
-pub(super) const OURS: DefinitionId = DefinitionId([5; 16]);
+pub(super) const OUR_CONFIG: ConfigId = ConfigId([5; 16]);
 
 pub(super) const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -32,7 +32,7 @@ pub(super) fn set(slices: &[u32]) -> SliceSet {
 pub(super) fn host(others: &[&str]) -> Node {
     let cluster = Cluster {
         name: "test".into(),
-        definition: OURS,
+        config: OUR_CONFIG,
         slices: 8,
         hosts: others.iter().chain(&["b"]).map(|&host| (host.to_owned(), 1)).collect(),
         services: vec![Service::shared("dns")],
@@ -41,22 +41,25 @@ pub(super) fn host(others: &[&str]) -> Node {
     let mut node = Node::new("b", cluster, timing, 7, NOW - ms(10_000));
     node.pending = None;
     node.phase = Phase::Serving;
-    node.deaf = false;
-    (node.last_step, node.ears, node.next_heartbeat) = (NOW, NOW, NOW + ms(100));
+    node.isolated = false;
+    (node.last_step, node.last_frame, node.next_heartbeat) = (NOW, NOW, NOW + ms(100));
     for &other in others {
-        node.more.insert(other.into(), More { speaks: SPEAKS, ..More::default() });
+        node.extensions.insert(
+            other.into(),
+            ReportExtension { protocol_version: PROTOCOL_VERSION, ..ReportExtension::default() },
+        );
         let stamp = Stamp { incarnation: 1, seq: 10 };
-        let report = Report::plain(other.into(), stamp, OURS, HostState::Serving);
-        let known = Known { basis: NOW, constant_since: NOW - ms(5000), silent: ms(0), heard: stamp };
+        let report = Report::minimal(other.into(), stamp, OUR_CONFIG, HostState::Serving);
+        let known = PeerAckState { basis: NOW, constant_since: NOW - ms(5000), silent: ms(0), heard: stamp };
         let mut peer = Peer::from_checkpoint(NOW, Arc::new(report), true, Some(known));
-        peer.answered = Some(50);
+        peer.acked_seq = Some(50);
         node.peers.insert(other.into(), peer);
     }
     node.stamp.seq = 39;
     node.update_view();
     let view = node.view.as_ref().map(|view| view.id);
     node.peers.values_mut().for_each(|peer| Arc::make_mut(&mut peer.report).view = view);
-    node.settle_tables();
+    node.update_tables();
     for seq in 40..=50 {
         node.lease.published(seq, NOW - ms(100) * (50 - seq as u32), ms(800));
     }

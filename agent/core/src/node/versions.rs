@@ -16,23 +16,30 @@ use alloc::vec::Vec;
 use serde::Serialize;
 
 use super::{Node, Phase};
-use crate::report::{Part, Stamp};
+use crate::report::{ServingRole, Stamp};
 use crate::time::Time;
 
 /// A host that uses a different protocol version.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(super) struct Foreign {
+pub(super) struct OtherVersionPeer {
     /// The stamp of its last report. Only later reports are accepted.
     stamp: Stamp,
     /// When that report arrived, or `None` once it has expired.
     pub heard: Option<Time>,
-    part: Part,
+    part: ServingRole,
     newer: bool,
 }
 
 impl Node {
     /// Processes a report that uses a different protocol version.
-    pub(super) fn hear_foreign(&mut self, now: Time, host: String, stamp: Stamp, part: Part, newer: bool) {
+    pub(super) fn handle_other_version(
+        &mut self,
+        now: Time,
+        host: String,
+        stamp: Stamp,
+        part: ServingRole,
+        newer: bool,
+    ) {
         let known = self.foreign.get(&host);
         if host == self.me
             || !self.cluster.hosts.contains_key(&host)
@@ -40,11 +47,11 @@ impl Node {
         {
             return;
         }
-        self.foreign.insert(host, Foreign { stamp, heard: Some(now), part, newer });
+        self.foreign.insert(host, OtherVersionPeer { stamp, heard: Some(now), part, newer });
     }
 
     /// Clears the arrival time of expired reports, but keeps their stamps.
-    pub(super) fn expire_foreign(&mut self, now: Time) {
+    pub(super) fn expire_other_version_peers(&mut self, now: Time) {
         let expiry = self.expiry();
         for foreign in self.foreign.values_mut() {
             foreign.heard = foreign.heard.filter(|&heard| now.since(heard) < expiry);
@@ -52,32 +59,34 @@ impl Node {
     }
 
     /// Returns the configured hosts that currently use a different protocol version and satisfy `is_such`.
-    pub(super) fn other_version(&self, is_such: impl Fn(&Foreign) -> bool) -> Vec<String> {
+    pub(super) fn other_version_hosts(&self, is_such: impl Fn(&OtherVersionPeer) -> bool) -> Vec<String> {
         let such = self.foreign.iter().filter(|(_, foreign)| foreign.heard.is_some() && is_such(foreign));
         such.map(|(host, _)| host.clone()).collect()
     }
 
     /// Returns the hosts with a different version that a joining host must wait for.
-    pub(super) fn foreign_first(&self) -> Vec<String> {
-        self.other_version(|f| f.part == Part::Serves || f.newer && f.part == Part::Candidate)
+    pub(super) fn blocking_other_version_hosts(&self) -> Vec<String> {
+        self.other_version_hosts(|f| {
+            f.part == ServingRole::Serving || f.newer && f.part == ServingRole::Candidate
+        })
     }
 
     /// Returns whether hosts with a different version are serving or about to serve.
-    pub(super) fn is_foreign_served(&self) -> bool {
-        !self.other_version(|f| f.part != Part::None).is_empty()
+    pub(super) fn is_other_version_serving(&self) -> bool {
+        !self.other_version_hosts(|f| f.part != ServingRole::None).is_empty()
     }
 
     /// Prevents a leaving host without slices from serving as a last resort, because hosts with a different version do
     /// not wait for it.
     pub(super) fn yield_to_other_version(&mut self) {
-        let yields = self.is_foreign_served();
+        let yields = self.is_other_version_serving();
         if let Phase::Leaving(leave) = &mut self.phase {
             leave.yields |= yields;
         }
     }
 
     /// Returns the serving hosts that use a newer version. A serving host must yield to them.
-    pub(super) fn newer_served(&self) -> Vec<String> {
-        self.other_version(|f| f.newer && f.part == Part::Serves)
+    pub(super) fn serving_newer_version_hosts(&self) -> Vec<String> {
+        self.other_version_hosts(|f| f.newer && f.part == ServingRole::Serving)
     }
 }

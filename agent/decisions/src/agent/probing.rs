@@ -6,47 +6,48 @@ use onemac_core::node::Input;
 use onemac_core::time::Time;
 
 use super::Agent;
-use crate::for_core;
-use crate::reachability::{Probe, Traffic, Unresponsive};
+use crate::core_config;
+use crate::reachability::{Probe, Traffic, UnresponsivePeers};
 
 impl Agent {
     /// Returns whether [`Self::probe`] has any work to do.
     pub fn is_probing_due(&self, now: Time) -> bool {
-        self.reachability.due().is_some_and(|due| now >= due)
+        self.reachability.next_deadline().is_some_and(|due| now >= due)
             || self.reachability.is_checking()
-            || self.wants_answers(now)
+            || self.needs_reachability_probe(now)
     }
 
     /// Returns the probes to send now and passes the results so far to the core. All received replies must first be
     /// passed to [`Self::reachability`].
     pub fn probe(&mut self, now: Time) -> Vec<Probe> {
         let probes = self.reachability.poll(now, self.unresponsive(now));
-        let Agent { reachability, node, definitions, .. } = self;
-        reachability.compare(now, |router: IpAddr| {
-            let mut peers = definitions.in_force().hosts.iter().filter(|host| node.hears(&host.name));
+        let Agent { reachability, node, configs, .. } = self;
+        reachability.record_peer_results(now, |router: IpAddr| {
+            let mut peers = configs.active().hosts.iter().filter(|host| node.is_peer_alive(&host.name));
             let router = router.to_string();
-            peers.any(|host| node.findings_of(&host.name).routers.get(&router) == Some(&true))
+            peers.any(|host| node.probe_results_for(&host.name).routers.get(&router) == Some(&true))
         });
         let verdict = self.reachability.verdict(now);
-        if verdict != self.reached() {
-            self.handle(now, Input::Reached(verdict));
+        if verdict != self.reachability() {
+            self.handle(now, Input::Reachability(verdict));
         }
         probes
     }
 
     /// Handles an unsolicited ARP reply for a VIP from a peer.
-    pub fn heard_peer_by_arp(&mut self, now: Time, host: &str) {
+    pub fn handle_peer_arp(&mut self, now: Time, host: &str) {
         if self.reachability.is_checking() && self.unresponsive_peers(now).any(|(peer, _)| peer == host) {
             self.reachability.observe(Traffic::PeerArp);
         }
     }
 
-    fn unresponsive(&self, now: Time) -> Option<Unresponsive> {
-        if !self.wants_answers(now) {
+    fn unresponsive(&self, now: Time) -> Option<UnresponsivePeers> {
+        if !self.needs_reachability_probe(now) {
             return None;
         }
-        let recently = for_core::timing(self.definitions.in_force()).expiry() * 2;
-        let mut peers = Unresponsive { is_serving: self.state().serves(), ..Unresponsive::default() };
+        let recently = core_config::timing(self.configs.active()).expiry() * 2;
+        let mut peers =
+            UnresponsivePeers { is_serving: self.state().is_serving(), ..UnresponsivePeers::default() };
         for (host, heard) in self.unresponsive_peers(now) {
             peers.recent += usize::from(now.since(heard) < recently);
             if !self.extras_of(host).self_check_failed {

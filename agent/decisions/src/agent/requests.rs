@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use onemac_config::Definition;
+use onemac_config::ClusterConfig;
 use onemac_core::node::Input;
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
 
 use super::{Agent, Output};
-use crate::commands::pending::{PATIENCE, Pending, RETRY};
+use crate::commands::pending::{COMMAND_TIMEOUT, Pending, RETRY_INTERVAL};
 use crate::commands::{self, AdminCommand, Effect};
-use crate::definitions::{RUN_RELOAD, Read};
-use crate::refusal::{Refusal, Said};
+use crate::configs::{LoadOutcome, RUN_RELOAD};
+use crate::refusal::{CommandResult, Refusal};
 
 /// Time allowed after a stall for the agent to read all queued messages.
-const WAKING: Duration = Duration::from_millis(200);
+const STALL_CATCH_UP: Duration = Duration::from_millis(200);
 
 /// The sender of a command, which is waiting for the reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Asker {
-    /// The local operator, identified by the ID that [`Agent::command`] returned. An unknown ID belongs to a command
+pub enum Requester {
+    /// The local operator, identified by the ID that [`Agent::submit_command`] returned. An unknown ID belongs to a command
     /// that the agent issued itself.
     Operator(u64),
     /// Another host, with the ID that it assigned to the command.
@@ -54,9 +54,9 @@ impl Requests {
     }
 
     /// Records a step. Returns whether all messages that were queued while this agent was stalled have been read.
-    pub(super) fn is_awake(&mut self, now: Time) -> bool {
-        if now.since(std::mem::replace(&mut self.stepped, now)) >= PATIENCE {
-            self.awake = now + WAKING;
+    pub(super) fn record_step(&mut self, now: Time) -> bool {
+        if now.since(std::mem::replace(&mut self.stepped, now)) >= COMMAND_TIMEOUT {
+            self.awake = now + STALL_CATCH_UP;
         }
         now >= self.awake
     }
@@ -68,13 +68,13 @@ impl Requests {
 
 impl Agent {
     /// Submits an operator command for the named host, or for this host if `host` is `None`. Returns the ID that its
-    /// [`Output::Answer`] will carry.
-    pub fn command(&mut self, now: Time, host: Option<&str>, command: AdminCommand) -> u64 {
+    /// [`Output::Reply`] will carry.
+    pub fn submit_command(&mut self, now: Time, host: Option<&str>, command: AdminCommand) -> u64 {
         self.requests.last = self.requests.last.wrapping_add(1);
         let id = self.requests.last;
-        match commands::target(&self.definitions, &self.node, host, &command) {
-            Err(why) => self.answer(Asker::Operator(id), Err(why)),
-            Ok(host) if host == self.definitions.me.name => self.carry_out(now, Asker::Operator(id), command),
+        match commands::target(&self.configs, &self.node, host, &command) {
+            Err(why) => self.reply(Requester::Operator(id), Err(why)),
+            Ok(host) if host == self.configs.me.name => self.execute(now, Requester::Operator(id), command),
             Ok(host) => self.requests.pending.add(now, id, host, command),
         }
         id
@@ -84,44 +84,53 @@ impl Agent {
     ///
     /// Returns false and ignores the command if its operator may have timed out. If the operator is still waiting, the
     /// command will be resent.
-    pub fn take_command(&mut self, now: Time, from: String, id: u64, command: AdminCommand) -> bool {
-        let is_awaited = self.requests.is_awake(now);
+    pub fn handle_forwarded_command(
+        &mut self,
+        now: Time,
+        from: String,
+        id: u64,
+        command: AdminCommand,
+    ) -> bool {
+        let is_awaited = self.requests.record_step(now);
         if is_awaited {
-            self.carry_out(now, Asker::Host(from, id), command);
+            self.execute(now, Requester::Host(from, id), command);
         }
         is_awaited
     }
 
     /// Handles another host's reply to a command.
-    pub fn take_reply(&mut self, from: &str, id: u64, result: Result<String, String>) {
-        if id == self.requests.updates.0 && self.definitions.kept.applied.away.remove(from) {
-            self.outputs.push_back(Output::Kept);
-        } else if !self.requests.pending.replied(id) {
+    pub fn handle_reply(&mut self, from: &str, id: u64, result: Result<String, String>) {
+        if id == self.requests.updates.0 && self.configs.saved.applied.offline.remove(from) {
+            self.outputs.push_back(Output::SavedStateChanged);
+        } else if !self.requests.pending.complete(id) {
             return;
         }
-        self.answer(Asker::Operator(id), result.map_err(Refusal::Failed));
+        self.reply(Requester::Operator(id), result.map_err(Refusal::Failed));
     }
 
     /// Sends the applied config to hosts that have come back without it.
-    fn update_returned(&mut self, now: Time) {
-        self.requests.updates.1 = now + RETRY;
-        let away = self.definitions.kept.applied.away.len();
-        for host in self.definitions.returned(&self.node) {
+    fn update_returned_hosts(&mut self, now: Time) {
+        self.requests.updates.1 = now + RETRY_INTERVAL;
+        let away = self.configs.saved.applied.offline.len();
+        for host in self.configs.returned_hosts(&self.node) {
             // Force the config, because the cluster is already running with it.
             let command =
-                AdminCommand::Apply { definition: self.definitions.kept.applied.text.clone(), force: true };
+                AdminCommand::Apply { config: self.configs.saved.applied.text.clone(), force: true };
             self.outputs.push_back(Output::Command(host, self.requests.updates.0, command));
         }
-        if self.definitions.kept.applied.away.len() < away {
-            self.outputs.push_back(Output::Kept);
+        if self.configs.saved.applied.offline.len() < away {
+            self.outputs.push_back(Output::SavedStateChanged);
         }
     }
 
-    fn carry_out(&mut self, now: Time, asker: Asker, command: AdminCommand) {
-        let is_own = matches!(asker, Asker::Operator(_));
-        let said: Said = match commands::carry_out(&mut self.definitions, &self.node, now, command, is_own) {
+    fn execute(&mut self, now: Time, asker: Requester, command: AdminCommand) {
+        let is_own = matches!(asker, Requester::Operator(_));
+        let said: CommandResult = match commands::execute(&mut self.configs, &self.node, now, command, is_own)
+        {
             Err(why) => Err(Refusal::Failed(why)),
-            Ok(Effect::Edit(edit)) => return self.outputs.extend([Output::Kept, Output::Edit(asker, edit)]),
+            Ok(Effect::Edit(edit)) => {
+                return self.outputs.extend([Output::SavedStateChanged, Output::Edit(asker, edit)]);
+            }
             Ok(Effect::Core(input, mut said)) => {
                 if self.requests.is_stopped && matches!(input, Input::Resume { .. }) {
                     // A stop cannot be cancelled, but a start that is queued behind it runs as soon as this agent
@@ -133,18 +142,18 @@ impl Agent {
                 Ok(said)
             }
         };
-        self.answer(asker, said);
+        self.reply(asker, said);
     }
 
     /// Queues the reply to a command, after all outputs that the command caused.
-    pub fn answer(&mut self, asker: Asker, said: Said) {
-        self.outputs.push_back(Output::Answer(asker, said));
+    pub fn reply(&mut self, asker: Requester, said: CommandResult) {
+        self.outputs.push_back(Output::Reply(asker, said));
     }
 
     /// Sends the commands that are due.
     pub(super) fn send_commands(&mut self, now: Time) {
         if now >= self.requests.updates.1 {
-            self.update_returned(now);
+            self.update_returned_hosts(now);
         }
         while let Some((id, host, command)) = self.requests.pending.next(now) {
             self.outputs.push_back(match command {
@@ -153,7 +162,7 @@ impl Agent {
                     let why = format!(
                         "{host} did not respond; check `onemac status` to see whether the command took effect"
                     );
-                    Output::Answer(Asker::Operator(id), Err(Refusal::Failed(why)))
+                    Output::Reply(Requester::Operator(id), Err(Refusal::Failed(why)))
                 }
             });
         }
@@ -166,14 +175,14 @@ impl Agent {
         self.handle(now, Input::Leave);
     }
 
-    /// Loads a config file that [`crate::definitions::Definitions::admit`] has accepted. Returns a message for the
+    /// Loads a config file that [`crate::configs::Configs::admit`] has accepted. Returns a message for the
     /// operator.
-    pub fn reload(&mut self, now: Time, definition: Definition) -> String {
-        let before = self.definition();
-        let (input, costs) = match self.definitions.read(&self.node, definition) {
-            Read::Stage(input, costs) => (input, costs),
-            Read::OwnKeys(keys) => {
-                self.outputs.push_back(Output::InForce(None));
+    pub fn reload(&mut self, now: Time, config: ClusterConfig) -> String {
+        let before = self.config();
+        let (input, costs) = match self.configs.load(&self.node, config) {
+            LoadOutcome::Stage(input, costs) => (input, costs),
+            LoadOutcome::LocalKeysOnly(keys) => {
+                self.outputs.push_back(Output::ConfigApplied(None));
                 return format!(
                     "the new configuration is active; only {keys} has changed, which affects only this host"
                 );
@@ -183,7 +192,7 @@ impl Agent {
         let waits =
             |when: &str| format!("the new configuration is loaded and will become active when {when}{costs}");
         match self.staged() {
-            None if self.definition() == before => format!("the configuration has not changed{costs}"),
+            None if self.config() == before => format!("the configuration has not changed{costs}"),
             None => format!("the new configuration is active{costs}"),
             Some((_, hosts)) if hosts.is_empty() => waits("this host has joined the cluster"),
             Some((_, hosts)) => {
@@ -195,17 +204,17 @@ impl Agent {
 
     /// Returns an error if a new agent could not resume this incarnation with the given config file. An unreadable file
     /// is rejected by the new binary itself.
-    pub fn ensure_restartable(&self, now: Time, file: Option<Definition>) -> Result<(), Refusal> {
+    pub fn ensure_restartable(&self, now: Time, file: Option<ClusterConfig>) -> Result<(), Refusal> {
         if self.lease_until.is_none_or(|until| until <= now) {
             let why = "this host is not serving, so it cannot restart in place; use `systemctl restart onemac`, which \
                  will not affect any clients";
             return Err(Refusal::Failed(why.into()));
         }
-        self.definitions.ensure_member().map_err(Refusal::Failed)?;
+        self.configs.ensure_member().map_err(Refusal::Failed)?;
         if self.state() == HostState::Leaving {
             let why = "this host is leaving the cluster and its agent is about to exit; run `onemac resume` first to keep it";
             return Err(Refusal::Failed(why.into()));
         }
-        file.map_or(Ok(()), |file| self.definitions.ensure_in_force(&self.node, file))
+        file.map_or(Ok(()), |file| self.configs.ensure_active(&self.node, file))
     }
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 use onemac_core::time::Time;
 
 /// The retry interval for commands. `TRIES` is the number of attempts.
-pub const RETRY: Duration = Duration::from_millis(200);
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const TRIES: u32 = 15;
 /// How long an operator waits for another host to reply.
-pub const PATIENCE: Duration = RETRY.saturating_mul(TRIES);
+pub const COMMAND_TIMEOUT: Duration = RETRY_INTERVAL.saturating_mul(TRIES);
 
 /// Pending commands, keyed by ID.
 #[derive(Debug)]
@@ -45,12 +45,12 @@ impl<C: Clone> Pending<C> {
         if waiting.tries >= TRIES {
             return Some((id, self.0.remove(&id)?.host, None));
         }
-        (waiting.tries, waiting.due) = (waiting.tries + 1, now + RETRY);
+        (waiting.tries, waiting.due) = (waiting.tries + 1, now + RETRY_INTERVAL);
         Some((id, waiting.host.clone(), Some(waiting.command.clone())))
     }
 
     /// Removes a command whose reply has arrived. Returns false if it was no longer pending.
-    pub fn replied(&mut self, id: u64) -> bool {
+    pub fn complete(&mut self, id: u64) -> bool {
         self.0.remove(&id).is_some()
     }
 }
@@ -66,9 +66,9 @@ mod tests {
         pending.add(began, 2, "c".into(), "resume");
         let sent = [pending.next(began), pending.next(began), pending.next(began)];
         assert_eq!(sent, [Some((1, "b".into(), Some("drain"))), Some((2, "c".into(), Some("resume"))), None]);
-        assert_eq!([pending.replied(1), pending.replied(1)], [true, false]);
+        assert_eq!([pending.complete(1), pending.complete(1)], [true, false]);
         for tries in 1..=TRIES {
-            let now = began + RETRY * tries;
+            let now = began + RETRY_INTERVAL * tries;
             assert_eq!(pending.due(), Some(now));
             assert_eq!(pending.next(now), Some((2, "c".into(), (tries < TRIES).then_some("resume"))));
         }

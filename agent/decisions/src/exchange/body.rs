@@ -7,14 +7,14 @@
 use std::mem::take;
 use std::sync::Arc;
 
-use onemac_core::report::{Heard, HostState, Report, Stamp};
+use onemac_core::report::{HostState, ReceivedReport, Report, Stamp};
 use onemac_core::view::ViewId;
 use serde::{Deserialize, Serialize};
 
-use crate::message::BODY_MAX;
+use crate::message::MAX_BODY_LEN;
 
 /// Identifies one run of an agent. It is random, so it cannot appear in previously captured traffic.
-pub type Run = [u8; 8];
+pub type RunId = [u8; 8];
 
 /// Identifies a body by the first bytes of its BLAKE3 hash. Forging one that is accepted requires the secret.
 pub type Digest = [u8; 8];
@@ -32,7 +32,7 @@ const CHANGES_MAX: usize = 550;
 const STATES: [HostState; 5] =
     [HostState::Joining, HostState::Serving, HostState::Draining, HostState::Leaving, HostState::Left];
 const STATE: u8 = 0b111;
-const DEAF: u8 = 1 << 3;
+const ISOLATED: u8 = 1 << 3;
 const CANDIDATE: u8 = 1 << 4;
 const HAS_VIEW: u8 = 1 << 5;
 const OTHER_VIEW: u8 = 1 << 6;
@@ -43,10 +43,10 @@ pub struct Body {
     pub digest: Digest,
     pub bytes: Vec<u8>,
     /// The run ID of the sending agent.
-    pub run: Run,
+    pub run: RunId,
     /// The run IDs of other agents known to the sender. A receiver that finds its own ID here knows that the body was
     /// sent during its current run.
-    pub runs: Vec<Run>,
+    pub runs: Vec<RunId>,
     /// The report, with sequence number 0. In a body from another host, `heard` is empty because only one entry matters
     /// to us, and the state and view are those of the latest heartbeat.
     pub report: Arc<Report>,
@@ -55,15 +55,15 @@ pub struct Body {
     /// Number of hosts that the body acknowledges.
     acknowledged: usize,
     /// Position of the acknowledgement for the receiving host.
-    place: Option<Place>,
+    place: Option<AckPosition>,
 }
 
 /// The serialised contents of a body. The receiver borrows the names in `heard` to avoid allocations, because there is
 /// one per host and every heartbeat has a new body while hosts are joining.
 #[derive(Serialize, Deserialize)]
 struct Content<'a> {
-    run: Run,
-    runs: Vec<Run>,
+    run: RunId,
+    runs: Vec<RunId>,
     report: Report,
     #[serde(borrow)]
     heard: Vec<(&'a str, Stamp)>,
@@ -71,7 +71,7 @@ struct Content<'a> {
 
 impl Body {
     /// Creates the body of a report, or returns `None` if it is too large.
-    pub fn new(report: &Report, run: Run, runs: Vec<Run>) -> Option<Self> {
+    pub fn new(report: &Report, run: RunId, runs: Vec<RunId>) -> Option<Self> {
         let mut report = report.clone();
         report.stamp.seq = 0;
         let heard = take(&mut report.heard);
@@ -85,19 +85,19 @@ impl Body {
         let (digest, report) = (digest(&bytes), Arc::new(report));
         let view = report.view;
         let body = Body { digest, bytes, run, runs, report, view, acknowledged, place: None };
-        (body.bytes.len() <= BODY_MAX).then_some(body)
+        (body.bytes.len() <= MAX_BODY_LEN).then_some(body)
     }
 
     /// Parses a body with the given digest on behalf of host `reader`. Returns `None` if it is malformed.
     pub fn read(digest: Digest, bytes: Vec<u8>, reader: &str) -> Option<Self> {
         let (content, rest): (Content<'_>, _) = postcard::take_from_bytes(&bytes).ok()?;
         let Content { run, runs, report, heard } = content;
-        let possible = report.stamp.is_possible() && heard.iter().all(|(_, stamp)| stamp.is_possible());
+        let possible = report.stamp.is_valid() && heard.iter().all(|(_, stamp)| stamp.is_valid());
         if !rest.is_empty() || !possible {
             return None;
         }
         let place = heard.iter().position(|(name, _)| *name == reader);
-        let place = place.map(|nth| Place { nth, was: heard[nth].1 });
+        let place = place.map(|nth| AckPosition { nth, was: heard[nth].1 });
         let (acknowledged, view) = (heard.len(), report.view);
         Some(Body { digest, run, runs, report: Arc::new(report), view, acknowledged, place, bytes })
     }
@@ -106,7 +106,7 @@ impl Body {
     /// report needs a new body.
     pub fn changes(&self, report: &Report) -> Option<Vec<u8>> {
         let base = &self.report;
-        if !is_same(report, base) {
+        if !has_same_body(report, base) {
             return None;
         }
         let state = STATES.iter().position(|state| *state == report.state)? as u8;
@@ -115,7 +115,7 @@ impl Body {
         let mut changes = Vec::with_capacity(1 + 2 * report.heard.len());
         changes.push(
             state
-                | flag(report.deaf, DEAF)
+                | flag(report.isolated, ISOLATED)
                 | flag(report.candidate, CANDIDATE)
                 | flag(report.view.is_some(), HAS_VIEW)
                 | flag(other_view.is_some(), OTHER_VIEW),
@@ -136,7 +136,7 @@ impl Body {
     /// Applies a heartbeat's changes and returns the resulting report, as seen by the host that parsed the body.
     ///
     /// Returns `None` if the heartbeat does not belong to this body. Each incarnation has its own body.
-    pub fn heard(&mut self, stamp: Stamp, changes: &[u8]) -> Option<Heard> {
+    pub fn apply_changes(&mut self, stamp: Stamp, changes: &[u8]) -> Option<ReceivedReport> {
         if self.report.stamp.incarnation != stamp.incarnation {
             return None;
         }
@@ -150,31 +150,31 @@ impl Body {
         }
         let mut acknowledged = None;
         for nth in 0..self.acknowledged {
-            let number = take_number(&mut acks)?;
+            let number = read_varint(&mut acks)?;
             let later = number.checked_sub(GROWTH_MAX);
-            let seq = if later.is_some() { take_number(&mut acks)? } else { number };
-            if let Some(Place { was, .. }) = self.place.filter(|place| place.nth == nth) {
+            let seq = if later.is_some() { read_varint(&mut acks)? } else { number };
+            if let Some(AckPosition { was, .. }) = self.place.filter(|place| place.nth == nth) {
                 acknowledged = Some(match later {
                     Some(later) => Stamp { incarnation: was.incarnation.checked_add(later)?, seq },
                     None => Stamp { seq: was.seq.checked_add(seq)?, ..was },
                 });
             }
         }
-        if !acks.is_empty() || acknowledged.is_some_and(|stamp| !stamp.is_possible()) {
+        if !acks.is_empty() || acknowledged.is_some_and(|stamp| !stamp.is_valid()) {
             return None;
         }
-        let (deaf, candidate) = (has(DEAF), has(CANDIDATE));
-        let Report { state: was, deaf: was_deaf, candidate: was_candidate, view: old, .. } = *self.report;
-        if (was, was_deaf, was_candidate, old) != (state, deaf, candidate, view) {
+        let (isolated, candidate) = (has(ISOLATED), has(CANDIDATE));
+        let Report { state: was, isolated: was_deaf, candidate: was_candidate, view: old, .. } = *self.report;
+        if (was, was_deaf, was_candidate, old) != (state, isolated, candidate, view) {
             let before = Report::clone(&self.report);
-            self.report = Arc::new(Report { state, deaf, candidate, view, ..before });
+            self.report = Arc::new(Report { state, isolated, candidate, view, ..before });
         }
-        Some(Heard { report: Arc::clone(&self.report), stamp, acknowledged })
+        Some(ReceivedReport { report: Arc::clone(&self.report), stamp, acknowledged })
     }
 }
 
 /// Reads the next varint, with a fast path because most are two bytes long.
-fn take_number(bytes: &mut &[u8]) -> Option<u64> {
+fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     let (number, rest) = match **bytes {
         [low, ref rest @ ..] if low < 0x80 => (u64::from(low), rest),
         [low, high, ref rest @ ..] if high < 0x80 => (u64::from(low & 0x7f) | u64::from(high) << 7, rest),
@@ -186,7 +186,7 @@ fn take_number(bytes: &mut &[u8]) -> Option<u64> {
 
 /// The position of a host's acknowledgement in a body.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct AckPosition {
     /// Zero-based index among all acknowledgements.
     nth: usize,
     /// The acknowledgement at the time when the body was created.
@@ -196,15 +196,15 @@ struct Place {
 /// Returns whether two reports differ only in fields that a heartbeat carries. The destructuring names every field, so
 /// that a new one cannot be overlooked.
 #[rustfmt::skip]
-fn is_same(a: &Report, b: &Report) -> bool {
+fn has_same_body(a: &Report, b: &Report) -> bool {
     let Report {
-        host, stamp, definition, mac, state: _, weight, deaf: _, candidate: _, view: _, drained, ill, holds, blind, sight,
+        host, stamp, config, mac, state: _, weight, isolated: _, candidate: _, view: _, drained, health_failures, holds, no_delivery, delivery,
         staged, claims, relayed, ready, moving, left, heard,
     } = a;
     stamp.incarnation == b.stamp.incarnation
-        && (*mac, *weight, *blind) == (b.mac, b.weight, b.blind)
-        && (definition, staged, host) == (&b.definition, &b.staged, &b.host)
-        && (drained, ill, holds, sight) == (&b.drained, &b.ill, &b.holds, &b.sight)
+        && (*mac, *weight, *no_delivery) == (b.mac, b.weight, b.no_delivery)
+        && (config, staged, host) == (&b.config, &b.staged, &b.host)
+        && (drained, health_failures, holds, delivery) == (&b.drained, &b.health_failures, &b.holds, &b.delivery)
         && (claims, relayed, ready, moving, left) == (&b.claims, &b.relayed, &b.ready, &b.moving, &b.left)
         && heard.keys().eq(b.heard.keys())
 }

@@ -1,22 +1,22 @@
-//! Encodes the body fields added in protocol versions 8 and 9 ([`More`], then [`Extras`]) so that version 7 hosts
+//! Encodes the body fields added in protocol versions 8 and 9 ([`ReportExtension`], then [`Extras`]) so that version 7 hosts
 //! ignore them.
 //!
 //! A body lists the 8-byte run IDs of the other agents that its sender has heard from, and a version 7 host only looks
 //! for its own ID there. The entries after [`MARK`] in that list can therefore carry an extension. It consists of a
 //! 2-byte little-endian content length, followed by the postcard-encoded content and zero padding.
 
-use onemac_core::report::{Extras, More};
+use onemac_core::report::{Extras, ReportExtension};
 
-use super::body::Run;
+use super::body::RunId;
 
 /// The entry that marks the start of an extension. Run IDs are random, so none of them has this value.
-const MARK: Run = *b"onemac+8";
+const MARK: RunId = *b"onemac+8";
 
 /// All extension fields that a host adds to its reports.
-pub type Additions = (More, Extras);
+pub type Additions = (ReportExtension, Extras);
 
 /// Appends the extension to a body's list of run IDs.
-pub fn join(mut runs: Vec<Run>, more: &Additions) -> Vec<Run> {
+pub fn append(mut runs: Vec<RunId>, more: &Additions) -> Vec<RunId> {
     if *more == Additions::default() {
         return runs;
     }
@@ -24,8 +24,8 @@ pub fn join(mut runs: Vec<Run>, more: &Additions) -> Vec<Run> {
     let length = (content.len() - 2) as u16;
     let bytes = [&length.to_le_bytes(), &content[2..]].concat();
     runs.push(MARK);
-    runs.extend(bytes.chunks(size_of::<Run>()).map(|chunk| {
-        let mut cell = Run::default();
+    runs.extend(bytes.chunks(size_of::<RunId>()).map(|chunk| {
+        let mut cell = RunId::default();
         cell[..chunk.len()].copy_from_slice(chunk);
         cell
     }));
@@ -33,7 +33,7 @@ pub fn join(mut runs: Vec<Run>, more: &Additions) -> Vec<Run> {
 }
 
 /// Decodes the extension from a body's list of run IDs. Returns the default if it is missing or malformed.
-pub fn of(list: &[Run]) -> Additions {
+pub fn decode(list: &[RunId]) -> Additions {
     let Some(begin) = list.iter().position(|run| *run == MARK) else { return Additions::default() };
     let bytes = list[begin + 1..].as_flattened();
     let content =
@@ -50,24 +50,24 @@ mod tests {
     #[test]
     fn extension_round_trips_and_preserves_run_ids() {
         let extras = Extras { self_check_failed: true, generation: None };
-        let more = (More { speaks: 9, ..More::default() }, extras);
+        let more = (ReportExtension { protocol_version: 9, ..ReportExtension::default() }, extras);
         let runs = vec![[1; 8], [2; 8]];
-        let list = join(runs.clone(), &more);
+        let list = append(runs.clone(), &more);
         assert_eq!(list[..2], runs);
-        assert_eq!(of(&list), more);
-        assert_eq!(of(&runs), Additions::default());
-        assert_eq!(join(runs.clone(), &Additions::default()), runs);
-        assert_eq!(of(&[MARK]), Additions::default());
-        assert_eq!(of(&[MARK, [255; 8]]), Additions::default());
+        assert_eq!(decode(&list), more);
+        assert_eq!(decode(&runs), Additions::default());
+        assert_eq!(append(runs.clone(), &Additions::default()), runs);
+        assert_eq!(decode(&[MARK]), Additions::default());
+        assert_eq!(decode(&[MARK, [255; 8]]), Additions::default());
     }
 
     #[test]
     fn v8_extension_has_no_extras() {
-        let more = More { speaks: 8, ..More::default() };
+        let more = ReportExtension { protocol_version: 8, ..ReportExtension::default() };
         let content = postcard::to_stdvec(&more).unwrap();
         let mut cell = [0xff; 8];
         cell[..2].copy_from_slice(&(content.len() as u16).to_le_bytes());
         cell[2..][..content.len()].copy_from_slice(&content);
-        assert_eq!(of(&[MARK, cell]), (more, Extras::default()));
+        assert_eq!(decode(&[MARK, cell]), (more, Extras::default()));
     }
 }

@@ -1,9 +1,9 @@
 //! The wire format of a heartbeat, including the list of hosts whose messages do not arrive.
 
-use onemac_core::report::{Part, Stamp};
+use onemac_core::report::{ServingRole, Stamp};
 
 use super::body::{Body, Digest};
-use super::pieces;
+use super::fragments;
 use crate::message::Header;
 
 // Message types, stored in the byte after the header.
@@ -12,7 +12,7 @@ pub const HEARTBEAT: u8 = 0;
 /// A heartbeat with its body.
 pub const HEARTBEAT_WITH_BODY: u8 = 1;
 /// A fragment of a body.
-pub const PIECE: u8 = 2;
+pub const FRAGMENT: u8 = 2;
 
 /// Maximum number of hosts in a heartbeat's list of missing messages, whose length field is one byte.
 pub const MISSING_MAX: usize = 255;
@@ -48,7 +48,7 @@ pub struct Heartbeat {
     /// The protocol version.
     pub version: u8,
     pub stamp: Stamp,
-    pub part: Part,
+    pub part: ServingRole,
     pub digest: Digest,
     /// Missing messages, identified by the tag of their sender.
     pub missing: Vec<(u16, Missing)>,
@@ -97,9 +97,9 @@ impl Heartbeat {
         }
         let Heartbeat { version, stamp, part, digest, .. } = *self;
         let mut head = Header { version, part, stamp, host }.write();
-        head.push(PIECE);
+        head.push(FRAGMENT);
         head.extend_from_slice(&digest);
-        let pieces = pieces::split(&body.bytes, room.saturating_sub(head.len()));
+        let pieces = fragments::split(&body.bytes, room.saturating_sub(head.len()));
         let pieces = pieces.iter().map(|piece| [&head[..], piece].concat());
         std::iter::once(self.write(host, HEARTBEAT)).chain(pieces).collect()
     }

@@ -11,9 +11,9 @@
 
 mod body;
 mod extension;
+mod fragments;
 mod heartbeat;
 mod peer;
-mod pieces;
 #[cfg(test)]
 mod tests;
 
@@ -22,22 +22,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use onemac_core::node::{LARGE, Recipients};
+use onemac_core::node::{LARGE_CLUSTER, Recipients};
 use onemac_core::report::{HostState, Report, Stamp};
 use onemac_core::time::Time;
 
-pub use self::body::Run;
+pub use self::body::RunId;
 use self::body::{Body, Digest, digest};
 pub use self::extension::Additions;
-pub use self::heartbeat::{HEARTBEAT, PIECE};
+use self::fragments::PartialBody;
+pub use self::heartbeat::{FRAGMENT, HEARTBEAT};
 use self::heartbeat::{HEARTBEAT_WITH_BODY, Heartbeat, MISSING_MAX, Missing, tag};
 use self::peer::Peer;
-use self::pieces::Partial;
-use crate::message::{CONTENT_MAX, Header, Message, VERSION};
+use crate::message::{Header, MAX_PAYLOAD_LEN, Message, VERSION};
 
 /// How long a host must be silent, in half heartbeat intervals, before its messages count as missing. A single lost
 /// message is not enough.
-const MISSED: u32 = 5;
+const MISSING_AFTER_HALF_BEATS: u32 = 5;
 /// Number of relays for each pair of hosts. There are two so that one of them can fail.
 const RELAYS: usize = 2;
 /// Number of hosts that get a datagram with each heartbeat, in round-robin order, while it is unknown whether our
@@ -48,9 +48,9 @@ const UNKNOWN_BATCH: usize = 2;
 const UNICASTS_MAX: usize = 128;
 /// Threshold above which a host counts as missing many peers. No host relays while most hosts exceed it. If more peers
 /// than this go silent at once, there is no time to try them one by one.
-const MANY: usize = 8;
+const MANY_MISSING: usize = 8;
 /// Number of heartbeats for which a silent host still counts as recently heard.
-const LATELY: u32 = 10;
+const RECENT_HEARTBEATS: u32 = 10;
 /// Number of heartbeats for which a host requests no relays after it starts or after it was stalled.
 const SETTLING: u32 = 5;
 /// Maximum number of tracked hosts, which is more than a config can have. Adding one requires the secret.
@@ -61,7 +61,7 @@ const TRIES: u8 = 5;
 /// Size in bytes of a message that fits through ports with a small MTU.
 const SMALL: usize = 450;
 /// How long a host gets only small messages before large ones are tried again.
-const NARROW: Duration = Duration::from_secs(60);
+const SMALL_MTU_PERIOD: Duration = Duration::from_secs(60);
 
 /// The transport by which a message arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub enum Via<'a> {
 #[derive(Debug, Default)]
 pub struct Received {
     /// The sender's report extension fields, if they have changed. They must be passed to the core first.
-    pub more: Option<Additions>,
+    pub additions: Option<Additions>,
     /// The message to pass to the core.
     pub message: Option<Message>,
     /// Messages to send immediately.
@@ -113,12 +113,12 @@ pub struct Exchange {
     version: u8,
     me: String,
     tag: u16,
-    run: Run,
+    run: RunId,
     interval: Duration,
     /// The other hosts in the config.
     others: Vec<String>,
     /// Whether gossip uses a dedicated network.
-    own_network: bool,
+    dedicated_network: bool,
     /// State of each host from which a message has been received.
     peers: BTreeMap<String, Peer>,
     /// The body of this host's report.
@@ -138,12 +138,12 @@ pub struct Exchange {
     /// Number of unicasts allowed before the next heartbeat.
     unicasts_left: usize,
     /// Whether most hosts are missing many peers, in which case relaying does not help.
-    crowded: bool,
+    congested: bool,
 }
 
 impl Exchange {
     /// Creates the state for a new run. Datagrams are sent in addition to frames until the gossip path is known.
-    pub fn new(me: &str, run: Run, interval: Duration, now: Time) -> Self {
+    pub fn new(me: &str, run: RunId, interval: Duration, now: Time) -> Self {
         Exchange {
             version: VERSION,
             me: me.into(),
@@ -151,7 +151,7 @@ impl Exchange {
             run,
             interval,
             others: Vec::new(),
-            own_network: true,
+            dedicated_network: true,
             peers: BTreeMap::new(),
             body: None,
             heartbeat: None,
@@ -161,7 +161,7 @@ impl Exchange {
             in_time_since: now,
             last_sent: now,
             unicasts_left: UNICASTS_MAX,
-            crowded: false,
+            congested: false,
         }
     }
 
@@ -180,12 +180,12 @@ impl Exchange {
 
     /// Sets whether gossip uses a dedicated network. If it does, every heartbeat is sent on both networks, because
     /// either one may fail.
-    pub fn set_own_network(&mut self, own_network: bool) {
-        self.own_network = own_network;
+    pub fn set_dedicated_network(&mut self, own_network: bool) {
+        self.dedicated_network = own_network;
     }
 
     /// Returns when the last frame from a host arrived.
-    pub fn frame_heard(&self, host: &str) -> Option<Time> {
+    pub fn last_frame_from(&self, host: &str) -> Option<Time> {
         self.peers.get(host)?.frame
     }
 
@@ -205,12 +205,12 @@ impl Exchange {
         let report = &*self.with_former_incarnations(now, report);
         let changes = self.changes(report, more)?;
         let body = self.body.clone()?;
-        let missing = self.others.iter().chain(self.unnamed(now)).filter_map(|other| {
+        let missing = self.others.iter().chain(self.unlisted_hosts(now)).filter_map(|other| {
             let missing = self.missing(now, other)?;
             Some((tag(other), missing))
         });
         let missing = missing.take(MISSING_MAX).collect();
-        let part = report.part();
+        let part = report.serving_role();
         // Resend the body with a final message, which no host can request again. Also resend it when our serving role
         // changes, because hosts that are missing the body act on that role too.
         let is_last = report.state == HostState::Left;
@@ -228,22 +228,22 @@ impl Exchange {
         let whole = || [heartbeat.write(&self.me, HEARTBEAT_WITH_BODY), body.bytes.clone()].concat();
         let anti_entropy = (all && self.spread != Some(body.digest)).then(whole);
         if all {
-            self.find_narrow(now);
+            self.detect_small_mtu(now);
         }
-        let room = self.room(now);
+        let room = self.max_message_size(now);
         let messages = heartbeat.messages(&self.me, Some(&*body).filter(|_| !self.body_sent), room);
         let unicast_to = match to {
             Recipients::One(host) => vec![host.clone()],
-            Recipients::All if self.own_network || is_last => self.others.clone(),
-            Recipients::All => self.unreached(now),
+            Recipients::All if self.dedicated_network || is_last => self.others.clone(),
+            Recipients::All => self.unicast_targets(now),
         };
         self.heartbeat = Some(heartbeat);
         self.body_sent |= all;
         if all {
             self.spread = Some(body.digest);
             self.last_sent = now;
-            self.crowded = self.is_crowded(now);
-            let is_late = now == self.in_time_since || self.holds_back(now);
+            self.congested = self.is_congested(now);
+            let is_late = now == self.in_time_since || self.is_backing_off(now);
             self.unicasts_left = if is_late { 0 } else { UNICASTS_MAX };
         }
         Some(Outgoing { messages, broadcast: all, unicast_to, anti_entropy })
@@ -257,7 +257,8 @@ impl Exchange {
     fn with_former_incarnations<'a>(&self, now: Time, report: &'a Report) -> Cow<'a, Report> {
         let mut report = Cow::Borrowed(report);
         for (host, peer) in &self.peers {
-            let lately = peer.went_back.is_some_and(|at| now.since(at) <= self.interval * LATELY);
+            let lately =
+                peer.clock_rollback_at.is_some_and(|at| now.since(at) <= self.interval * RECENT_HEARTBEATS);
             let former = Stamp { incarnation: peer.newest.incarnation, seq: 0 };
             if lately && report.heard.get(host).is_none_or(|heard| *heard < former) {
                 report.to_mut().heard.insert(host.clone(), former);
@@ -268,9 +269,9 @@ impl Exchange {
 
     /// Returns the changes to put in the heartbeat for this report, creating a new body if necessary.
     fn changes(&mut self, report: &Report, more: &Additions) -> Option<Vec<u8>> {
-        let mut runs: Vec<Run> = self.peers.values().filter_map(|peer| peer.run).collect();
+        let mut runs: Vec<RunId> = self.peers.values().filter_map(|peer| peer.run).collect();
         runs.sort_unstable();
-        let runs = extension::join(runs, more);
+        let runs = extension::append(runs, more);
         let fits = self.body.as_ref().filter(|body| body.runs == runs);
         if let Some(changes) = fits.and_then(|body| body.changes(report)) {
             return Some(changes);
@@ -279,7 +280,7 @@ impl Exchange {
         let changes = body.changes(report);
         self.body = Some(body);
         self.body_sent = false;
-        if self.others.len() >= LARGE {
+        if self.others.len() >= LARGE_CLUSTER {
             // While many hosts are joining, peers miss each body because it is new, not because it is too large.
             self.peers.values_mut().for_each(|peer| peer.missed = 0);
         }
@@ -287,42 +288,44 @@ impl Exchange {
     }
 
     /// Detects hosts that receive our heartbeats but keep missing our body, which suggests a small MTU.
-    fn find_narrow(&mut self, now: Time) {
+    fn detect_small_mtu(&mut self, now: Time) {
         for peer in self.peers.values_mut() {
-            let lately = peer.heard().is_some_and(|at| now.since(at) <= self.interval * LATELY);
-            let misses = peer.proven && lately && peer.misses(self.tag) == Some(Missing::Body);
+            let lately =
+                peer.last_received().is_some_and(|at| now.since(at) <= self.interval * RECENT_HEARTBEATS);
+            let misses = peer.proven && lately && peer.missing_from(self.tag) == Some(Missing::Body);
             peer.missed = if misses { peer.missed.saturating_add(1) } else { 0 };
             if peer.missed >= TRIES {
-                peer.narrow_until = Some(now + NARROW);
+                peer.small_mtu_until = Some(now + SMALL_MTU_PERIOD);
             }
         }
     }
 
     /// Returns the size in bytes of the largest message that reaches all hosts.
-    fn room(&self, now: Time) -> usize {
-        if self.narrow(now).next().is_some() { SMALL } else { CONTENT_MAX }
+    fn max_message_size(&self, now: Time) -> usize {
+        if self.small_mtu_hosts(now).next().is_some() { SMALL } else { MAX_PAYLOAD_LEN }
     }
 
     /// Returns the hosts that large messages do not reach.
-    pub fn narrow(&self, now: Time) -> impl Iterator<Item = &str> {
-        let is_narrow = move |peer: &Peer| peer.narrow_until.is_some_and(|until| now < until);
+    pub fn small_mtu_hosts(&self, now: Time) -> impl Iterator<Item = &str> {
+        let is_narrow = move |peer: &Peer| peer.small_mtu_until.is_some_and(|until| now < until);
         self.peers.iter().filter(move |(_, peer)| is_narrow(peer)).map(|(host, _)| host.as_str())
     }
 
     /// Returns the hosts that do not receive our frames, plus a few of those for which this is unknown.
-    fn unreached(&mut self, now: Time) -> Vec<String> {
+    fn unicast_targets(&mut self, now: Time) -> Vec<String> {
         let (mut unreached, mut unknown) = (Vec::new(), Vec::new());
         // A switch may have started dropping some or all broadcasts.
         let is_silenced = |peer: &Peer| {
-            let lately = peer.heard().is_some_and(|at| now.since(at) <= self.interval * LATELY);
+            let lately =
+                peer.last_received().is_some_and(|at| now.since(at) <= self.interval * RECENT_HEARTBEATS);
             peer.proven && lately && !self.is_recent(now, peer.frame)
         };
-        let are_silenced =
-            !self.is_settling(now) && self.peers.values().filter(|peer| is_silenced(peer)).count() > MANY;
+        let are_silenced = !self.is_settling(now)
+            && self.peers.values().filter(|peer| is_silenced(peer)).count() > MANY_MISSING;
         for other in &self.others {
             let known = self.peers.get(other);
-            let peer = known.filter(|peer| peer.proven && self.is_recent(now, peer.heard()));
-            match peer.map(|peer| peer.misses(self.tag)) {
+            let peer = known.filter(|peer| peer.proven && self.is_recent(now, peer.last_received()));
+            match peer.map(|peer| peer.missing_from(self.tag)) {
                 Some(None) => {}
                 None | Some(Some(Missing::Body)) if are_silenced && known.is_some_and(is_silenced) => {
                     unreached.push(other.clone());
@@ -330,7 +333,9 @@ impl Exchange {
                 // A host that is missing the body may have received our frame, or only a datagram.
                 None | Some(Some(Missing::Body)) => unknown.push(other),
                 // Broadcasts work in the other direction, so the host probably missed ours only because they were late.
-                Some(_) if self.holds_back(now) && peer.is_some_and(|it| self.is_recent(now, it.frame)) => {
+                Some(_)
+                    if self.is_backing_off(now) && peer.is_some_and(|it| self.is_recent(now, it.frame)) =>
+                {
                     unknown.push(other);
                 }
                 Some(_) => unreached.push(other.clone()),
@@ -351,24 +356,25 @@ impl Exchange {
     ///
     /// That delay is why it and its peers are missing each other's messages, and sending more would only delay them
     /// further.
-    fn holds_back(&self, now: Time) -> bool {
-        self.others.len() >= LARGE && self.is_settling(now)
+    fn is_backing_off(&self, now: Time) -> bool {
+        self.others.len() >= LARGE_CLUSTER && self.is_settling(now)
     }
 
     fn is_recent(&self, now: Time, heard: Option<Time>) -> bool {
-        heard.is_some_and(|at| now.since(at) <= self.interval * MISSED / 2)
+        heard.is_some_and(|at| now.since(at) <= self.interval * MISSING_AFTER_HALF_BEATS / 2)
     }
 
     /// Returns the hosts that send frames but are not in the config. Their bodies reveal why.
-    fn unnamed(&self, now: Time) -> impl Iterator<Item = &String> {
+    fn unlisted_hosts(&self, now: Time) -> impl Iterator<Item = &String> {
         let unnamed = self.peers.iter().filter(|(host, _)| self.others.binary_search(host).is_err());
         unnamed.filter(move |(_, peer)| self.is_recent(now, peer.frame)).map(|(host, _)| host)
     }
 
     /// Returns which of a host's messages do not reach this host.
     fn missing(&self, now: Time, host: &str) -> Option<Missing> {
-        let Some(peer) = self.peers.get(host).filter(|peer| self.is_recent(now, peer.heard())) else {
-            if self.holds_back(now) && self.peers.get(host).is_some_and(|peer| peer.proven && peer.delivered)
+        let Some(peer) = self.peers.get(host).filter(|peer| self.is_recent(now, peer.last_received())) else {
+            if self.is_backing_off(now)
+                && self.peers.get(host).is_some_and(|peer| peer.proven && peer.delivered)
             {
                 return None;
             }
@@ -390,27 +396,27 @@ impl Exchange {
         let us = (self.me.as_str(), self.run);
         let peer = peer_mut(&mut self.peers, host)?;
         if header.version != self.version {
-            return other_version(peer, now, via, &header, self.version);
+            return handle_other_version(peer, now, via, &header, self.version);
         }
         let (&kind, rest) = rest.split_first()?;
         if header.stamp.incarnation < peer.newest.incarnation && via != Via::AntiEntropy {
             // The sender's clock jumped backwards. Our report tells it its previous incarnation, so that it starts a
             // later one.
             self.body_sent = false;
-            peer.went_back = Some(now);
+            peer.clock_rollback_at = Some(now);
         }
         let known = peer.body.as_ref().map(|body| body.digest);
         let is_news = match kind {
-            PIECE => take_piece(peer, &header, rest, us)?,
-            _ => take_heartbeat(peer, (now, via), &header, (kind, rest), us)?,
+            FRAGMENT => handle_fragment(peer, &header, rest, us)?,
+            _ => handle_heartbeat(peer, (now, via), &header, (kind, rest), us)?,
         };
-        if is_news && !peer.proven && peer.misses(self.tag) == Some(Missing::Body) {
+        if is_news && !peer.proven && peer.missing_from(self.tag) == Some(Missing::Body) {
             // Our body shows the sender that we know its run ID. It can then prove that its messages were sent during
             // our run.
             self.body_sent = false;
         }
         let had_body = known.is_some() && known == peer.body.as_ref().map(|body| body.digest);
-        let report = peer.report();
+        let report = peer.take_report();
         let asks = is_news && peer.proven && !peer.missing.is_empty();
         let mut unicasts = Vec::new();
         if report.is_some() && self.unicasts_left > 0 {
@@ -421,15 +427,15 @@ impl Exchange {
         }
         unicasts.truncate(self.unicasts_left);
         self.unicasts_left -= unicasts.len();
-        let more = report.as_ref().and_then(|_| self.peers.get_mut(header.host)?.news_of_more());
-        Some(Received { more, message: report.map(Message::Report), unicasts })
+        let additions = report.as_ref().and_then(|_| self.peers.get_mut(header.host)?.take_new_additions());
+        Some(Received { additions, message: report.map(Message::Report), unicasts })
     }
 
     /// Relays a message from `sender` to the hosts that `sender` cannot reach.
     fn relay_to_all(&self, now: Time, sender: &str, changed: bool, unicasts: &mut Vec<Unicast>) {
-        let Some(from) = self.peers.get(sender).filter(|_| !self.crowded) else { return };
+        let Some(from) = self.peers.get(sender).filter(|_| !self.congested) else { return };
         for (to, peer) in &self.peers {
-            let missing = peer.misses(from.tag);
+            let missing = peer.missing_from(from.tag);
             if missing > Some(Missing::Body) && to != sender && self.is_relay(now, sender, to) {
                 let messages = from.relay(sender, changed || missing == Some(Missing::Everything));
                 unicasts.extend(messages.map(|messages| Unicast { to: to.clone(), messages }));
@@ -439,19 +445,20 @@ impl Exchange {
 
     /// Sends a host the messages that it reports as missing: our body, and the messages of hosts that cannot reach it.
     fn send_missing(&mut self, now: Time, to: &str, unicasts: &mut Vec<Unicast>) {
-        let misses_ours = self.peers.get(to).is_some_and(|peer| peer.misses(self.tag) == Some(Missing::Body));
+        let misses_ours =
+            self.peers.get(to).is_some_and(|peer| peer.missing_from(self.tag) == Some(Missing::Body));
         // The first host to request the body gets it immediately. The others get it with the next heartbeat.
         if misses_ours && std::mem::take(&mut self.body_sent) {
-            let room = self.room(now);
+            let room = self.max_message_size(now);
             let messages =
                 self.heartbeat.as_ref().map(|own| own.messages(&self.me, self.body.as_deref(), room));
             unicasts.extend(messages.map(|messages| Unicast { to: to.into(), messages }));
         }
         let Some(peer) = self.peers.get(to) else { return };
         for (sender, from) in &self.peers {
-            let missing = peer.misses(from.tag);
-            let lost = missing == Some(Missing::Everything) && !self.crowded;
-            let relays = lost && self.is_recent(now, from.heard()) && self.is_relay(now, sender, to);
+            let missing = peer.missing_from(from.tag);
+            let lost = missing == Some(Missing::Everything) && !self.congested;
+            let relays = lost && self.is_recent(now, from.last_received()) && self.is_relay(now, sender, to);
             // An agent that was restarting may have missed the final message of a departed host, which cannot resend
             // it.
             let repeats = missing == Some(Missing::Body) && self.has_just_left(now, from);
@@ -463,7 +470,8 @@ impl Exchange {
     }
 
     fn has_just_left(&self, now: Time, peer: &Peer) -> bool {
-        let lately = peer.heard().is_some_and(|at| now.since(at) <= self.interval * LATELY);
+        let lately =
+            peer.last_received().is_some_and(|at| now.since(at) <= self.interval * RECENT_HEARTBEATS);
         lately && peer.body.as_ref().is_some_and(|body| body.report.state == HostState::Left)
     }
 
@@ -472,12 +480,12 @@ impl Exchange {
     /// In that case the hosts are all starting together or are overloaded, and relaying would make things worse. If
     /// only a few hosts are missing many peers, they need relays, because the other hosts' leases would expire without
     /// their acknowledgements.
-    fn is_crowded(&self, now: Time) -> bool {
+    fn is_congested(&self, now: Time) -> bool {
         let heard: Vec<&Peer> =
-            self.peers.values().filter(|peer| self.is_recent(now, peer.heard())).collect();
+            self.peers.values().filter(|peer| self.is_recent(now, peer.last_received())).collect();
         let misses_many = |peer: &&&Peer| {
-            let lost = || heard.iter().filter(|from| peer.misses(from.tag) > Some(Missing::Body));
-            peer.missing.len() > MANY && lost().count() > MANY
+            let lost = || heard.iter().filter(|from| peer.missing_from(from.tag) > Some(Missing::Body));
+            peer.missing.len() > MANY_MISSING && lost().count() > MANY_MISSING
         };
         heard.iter().filter(misses_many).count() * 2 > heard.len()
     }
@@ -490,16 +498,16 @@ impl Exchange {
         };
         let order = |missing: Option<Missing>, tag: u16| (missing, tag ^ from.tag ^ receiver.tag);
         let hears = |missing: Option<Missing>| missing < Some(Missing::Everything);
-        let reaches = |tag: u16| receiver.misses(tag) <= Some(Missing::Body);
+        let reaches = |tag: u16| receiver.missing_from(tag) <= Some(Missing::Body);
         let ours = self.missing(now, sender);
-        if !hears(ours) || !reaches(self.tag) || !self.is_recent(now, receiver.heard()) {
+        if !hears(ours) || !reaches(self.tag) || !self.is_recent(now, receiver.last_received()) {
             return false;
         }
         let better = self.peers.iter().filter(|(name, peer)| {
-            let missing = peer.misses(from.tag);
+            let missing = peer.missing_from(from.tag);
             name.as_str() != sender
                 && name.as_str() != to
-                && self.is_recent(now, peer.heard())
+                && self.is_recent(now, peer.last_received())
                 && hears(missing)
                 && reaches(peer.tag)
                 && order(missing, peer.tag) < order(ours, self.tag)
@@ -520,7 +528,7 @@ fn peer_mut<'a>(peers: &'a mut BTreeMap<String, Peer>, host: &str) -> Option<&'a
 }
 
 /// Records a message with a different protocol version, of which only the header can be decoded.
-fn other_version(
+fn handle_other_version(
     peer: &mut Peer,
     now: Time,
     via: Via<'_>,
@@ -532,7 +540,7 @@ fn other_version(
         return None;
     }
     peer.newest = stamp;
-    peer.note_heard(now, host, via);
+    peer.record_received(now, host, via);
     // Discard the host's earlier messages in our version.
     (peer.proven, peer.heartbeat, peer.delivered) = (false, None, true);
     peer.missing.clear();
@@ -542,28 +550,28 @@ fn other_version(
 
 /// Adds a body fragment. Returns `None` if the body is still incomplete, and otherwise `Some(false)`, because a
 /// fragment does not prove that its sender is alive.
-fn take_piece(peer: &mut Peer, header: &Header<'_>, rest: &[u8], us: (&str, Run)) -> Option<bool> {
+fn handle_fragment(peer: &mut Peer, header: &Header<'_>, rest: &[u8], us: (&str, RunId)) -> Option<bool> {
     let (digest, piece) = rest.split_first_chunk()?;
     if peer.body.as_ref().is_some_and(|body| body.digest == *digest) {
         return None;
     }
-    let body = Partial::take(&mut peer.partial, *digest, header.stamp, piece)?;
+    let body = PartialBody::add_fragment(&mut peer.partial, *digest, header.stamp, piece)?;
     let awaited = peer.heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.digest == *digest);
     if !awaited && header.stamp < peer.newest {
         return None;
     }
-    peer.take_body(header.host, header.stamp, (*digest, body), us);
+    peer.set_body(header.host, header.stamp, (*digest, body), us);
     Some(false)
 }
 
 /// Processes a heartbeat, which may include its body. Returns whether it is the latest one, or `None` if it is stale or
 /// malformed.
-fn take_heartbeat(
+fn handle_heartbeat(
     peer: &mut Peer,
     (now, via): (Time, Via<'_>),
     header: &Header<'_>,
     (kind, rest): (u8, &[u8]),
-    us: (&str, Run),
+    us: (&str, RunId),
 ) -> Option<bool> {
     let Header { stamp, host, .. } = *header;
     let (heartbeat, body) = Heartbeat::read(header, rest)?;
@@ -575,11 +583,11 @@ fn take_heartbeat(
     let is_news = stamp > peer.newest && via != Via::AntiEntropy;
     let has_body = peer.body.as_ref().is_some_and(|body| body.digest == heartbeat.digest);
     if kind == HEARTBEAT_WITH_BODY && !has_body && digest(body) == heartbeat.digest {
-        peer.take_body(host, stamp, (heartbeat.digest, body.to_vec()), us);
+        peer.set_body(host, stamp, (heartbeat.digest, body.to_vec()), us);
     }
     // Without this check, two hosts could relay a failed host's last message to each other forever.
     if is_news || matches!(via, Via::Frame) || via == Via::Datagram(host) {
-        peer.note_heard(now, host, via);
+        peer.record_received(now, host, via);
     }
     // A datagram is bound to this run, and a relaying host vouches for the message that it carries.
     peer.proven |= matches!(via, Via::Datagram(_));

@@ -1,14 +1,14 @@
 //! Tracks the messages received from a peer.
 
-use onemac_core::report::{Heard, Stamp};
+use onemac_core::report::{ReceivedReport, Stamp};
 use onemac_core::time::Time;
 
 use super::Via;
-use super::body::{Body, Digest, Run};
+use super::body::{Body, Digest, RunId};
 use super::extension::{self, Additions};
+use super::fragments::PartialBody;
 use super::heartbeat::{Heartbeat, Missing, tag};
-use super::pieces::Partial;
-use crate::message::CONTENT_MAX;
+use crate::message::MAX_PAYLOAD_LEN;
 
 /// Receive state for one peer.
 #[derive(Debug)]
@@ -18,16 +18,16 @@ pub struct Peer {
     pub newest: Stamp,
     /// When a message last arrived from an incarnation earlier than [`Self::newest`], which means that the host's clock
     /// jumped backwards.
-    pub went_back: Option<Time>,
+    pub clock_rollback_at: Option<Time>,
     /// Whether the host has proved that its messages were sent during our run.
     pub proven: bool,
-    pub run: Option<Run>,
+    pub run: Option<RunId>,
     pub body: Option<Body>,
     /// The report extension fields that were last passed to the core.
-    told: Option<Additions>,
+    last_additions: Option<Additions>,
     /// Whether a new body has arrived since then.
     has_new_body: bool,
-    pub partial: Option<Partial>,
+    pub partial: Option<PartialBody>,
     /// The latest heartbeat.
     pub heartbeat: Option<Heartbeat>,
     /// Whether the report for that heartbeat has been passed to the core.
@@ -39,7 +39,7 @@ pub struct Peer {
     /// Number of our consecutive heartbeats for which the host was missing our body.
     pub missed: u8,
     /// The time until which the host gets only small messages, because large ones do not reach it.
-    pub narrow_until: Option<Time>,
+    pub small_mtu_until: Option<Time>,
     /// The messages that the host is missing according to its latest heartbeat, sorted by sender tag.
     pub missing: Vec<(u16, Missing)>,
 }
@@ -49,11 +49,11 @@ impl Peer {
         Peer {
             tag: tag(host),
             newest: Stamp::default(),
-            went_back: None,
+            clock_rollback_at: None,
             proven: false,
             run: None,
             body: None,
-            told: None,
+            last_additions: None,
             has_new_body: false,
             partial: None,
             heartbeat: None,
@@ -62,24 +62,24 @@ impl Peer {
             datagram: None,
             relayed: None,
             missed: 0,
-            narrow_until: None,
+            small_mtu_until: None,
             missing: Vec::new(),
         }
     }
 
     /// Returns which messages the host is missing from the sender with this tag, if any.
-    pub fn misses(&self, tag: u16) -> Option<Missing> {
+    pub fn missing_from(&self, tag: u16) -> Option<Missing> {
         // If two hosts have this tag, the last entry is the more severe one.
         let end = self.missing.partition_point(|missing| missing.0 <= tag);
         self.missing[..end].last().filter(|missing| missing.0 == tag).map(|missing| missing.1)
     }
 
     /// Returns when the last message arrived over any transport.
-    pub fn heard(&self) -> Option<Time> {
+    pub fn last_received(&self) -> Option<Time> {
         self.frame.max(self.datagram).max(self.relayed)
     }
 
-    pub fn note_heard(&mut self, now: Time, host: &str, via: Via<'_>) {
+    pub fn record_received(&mut self, now: Time, host: &str, via: Via<'_>) {
         match via {
             Via::Frame => self.frame = Some(now),
             Via::Datagram(from) if from == host => self.datagram = Some(now),
@@ -90,12 +90,12 @@ impl Peer {
 
     /// Stores a body that arrived with this message. If it contains our run ID, all later messages were sent during our
     /// run.
-    pub fn take_body(
+    pub fn set_body(
         &mut self,
         host: &str,
         stamp: Stamp,
         (digest, bytes): (Digest, Vec<u8>),
-        (us, our_run): (&str, Run),
+        (us, our_run): (&str, RunId),
     ) {
         let body = Body::read(digest, bytes, us).filter(|body| body.report.host == host);
         let Some(body) = body else { return };
@@ -109,24 +109,24 @@ impl Peer {
 
     /// Returns the report for the latest heartbeat, provided that it is trusted, its body has arrived and it has not
     /// been passed to the core yet.
-    pub fn report(&mut self) -> Option<Heard> {
+    pub fn take_report(&mut self) -> Option<ReceivedReport> {
         let heartbeat = self.heartbeat.as_ref().filter(|_| self.proven && !self.delivered)?;
         let body = self.body.as_mut().filter(|body| body.digest == heartbeat.digest)?;
-        let heard = body.heard(heartbeat.stamp, &heartbeat.changes)?;
+        let heard = body.apply_changes(heartbeat.stamp, &heartbeat.changes)?;
         self.delivered = true;
         Some(heard)
     }
 
     /// Returns the host's report extension fields if they have changed since they were last passed to the core.
-    pub fn news_of_more(&mut self) -> Option<Additions> {
+    pub fn take_new_additions(&mut self) -> Option<Additions> {
         let body = self.body.as_ref().filter(|_| std::mem::take(&mut self.has_new_body))?;
-        let more = extension::of(&body.runs);
-        (self.told.as_ref() != Some(&more)).then(|| self.told.insert(more).clone())
+        let more = extension::decode(&body.runs);
+        (self.last_additions.as_ref() != Some(&more)).then(|| self.last_additions.insert(more).clone())
     }
 
     /// Returns the host's latest heartbeat, optionally with its body, for relaying to a third host.
     pub fn relay(&self, host: &str, with_body: bool) -> Option<Vec<Vec<u8>>> {
         let heartbeat = self.heartbeat.as_ref().filter(|_| self.delivered)?;
-        Some(heartbeat.messages(host, self.body.as_ref().filter(|_| with_body), CONTENT_MAX))
+        Some(heartbeat.messages(host, self.body.as_ref().filter(|_| with_body), MAX_PAYLOAD_LEN))
     }
 }

@@ -1,11 +1,11 @@
 mod links;
 
 use super::*;
-use super::{body, pieces};
-use crate::message::{BODY_MAX, CONTENT_MAX};
-use onemac_core::report::{Claims, Heard, INCARNATION_MAX, More, Part};
+use super::{body, fragments};
+use crate::message::{MAX_BODY_LEN, MAX_PAYLOAD_LEN};
+use onemac_core::report::{Claims, INCARNATION_MAX, ReceivedReport, ReportExtension, ServingRole};
 use onemac_core::slices::SliceSet;
-use onemac_core::view::{DefinitionId, ViewId};
+use onemac_core::view::{ConfigId, ViewId};
 
 const INTERVAL_MS: u64 = 100;
 
@@ -23,7 +23,7 @@ struct Net {
     hosts: Vec<Exchange>,
     reports: Vec<Report>,
     /// For each host, the last report that its core received from each peer, and when.
-    heard: Vec<BTreeMap<String, (Heard, u64)>>,
+    heard: Vec<BTreeMap<String, (ReceivedReport, u64)>>,
     /// Failed one-way links as (from, to) pairs, kept separately for frames and datagrams.
     frames_cut: Vec<(usize, usize)>,
     datagrams_cut: Vec<(usize, usize)>,
@@ -48,7 +48,7 @@ impl Net {
         for n in 0..count {
             net.hosts.push(net.start(n, n as u8, count));
             let stamp = Stamp { incarnation: 1000, seq: 0 };
-            net.reports.push(Report::plain(name(n), stamp, DefinitionId([0; 16]), HostState::Serving));
+            net.reports.push(Report::minimal(name(n), stamp, ConfigId([0; 16]), HostState::Serving));
         }
         net
     }
@@ -57,7 +57,7 @@ impl Net {
         let mut exchange =
             Exchange::new(&name(n), [run; 8], Duration::from_millis(INTERVAL_MS), at(self.now));
         exchange.set_hosts((0..count).map(name), Duration::from_millis(INTERVAL_MS));
-        exchange.set_own_network(false);
+        exchange.set_dedicated_network(false);
         exchange
     }
 
@@ -98,7 +98,7 @@ impl Net {
         let report = self.reports[n].clone();
         let outgoing = self.hosts[n].send(at(self.now), (&report, &additions()), to).unwrap();
         for message in outgoing.messages {
-            assert!(message.len() <= CONTENT_MAX, "{}", message.len());
+            assert!(message.len() <= MAX_PAYLOAD_LEN, "{}", message.len());
             if outgoing.broadcast {
                 self.last.push((n, None, message.clone()));
                 (0..self.hosts.len()).for_each(|to| self.deliver(n, to, true, &message));
@@ -121,7 +121,7 @@ impl Net {
     }
 
     /// Restarts a host with a new run ID.
-    fn begin_anew(&mut self, n: usize, incarnation: u64) {
+    fn restart(&mut self, n: usize, incarnation: u64) {
         self.hosts[n] = self.start(n, 100, self.hosts.len());
         self.reports[n].stamp = Stamp { incarnation, seq: 0 };
         self.reports[n].heard.clear();
@@ -181,7 +181,7 @@ fn reports_arrive_intact_and_heartbeats_stay_small_with_16_hosts() {
 fn heartbeats_use_both_networks_with_dedicated_gossip_network() {
     let mut net = Net::new(3);
     net.heartbeats(10);
-    net.hosts.iter_mut().for_each(|exchange| exchange.set_own_network(true));
+    net.hosts.iter_mut().for_each(|exchange| exchange.set_dedicated_network(true));
     net.heartbeat();
     assert_eq!(net.last.len(), 3 + 6);
 }
@@ -209,7 +209,7 @@ fn lost_body_is_requested_before_report_is_delivered() {
 fn host_with_older_incarnation_is_notified_immediately() {
     let mut net = Net::new(2);
     net.heartbeats(10);
-    net.begin_anew(1, 500);
+    net.restart(1, 500);
     net.heartbeats(4);
     assert_eq!(net.silence(1, 0), 0);
     assert_eq!(net.heard[1][&name(0)].0.acknowledged.map(|stamp| stamp.incarnation), Some(1000));
@@ -280,14 +280,14 @@ fn state_view_and_incarnation_changes_need_no_new_body() {
     ];
     for (n, (state, deaf, candidate, view)) in stands.into_iter().enumerate() {
         let report = &mut net.reports[0];
-        (report.state, report.deaf, report.candidate, report.view) = (state, deaf, candidate, view);
+        (report.state, report.isolated, report.candidate, report.view) = (state, deaf, candidate, view);
         // Host 1 starts a new incarnation within the same agent run.
         let stamp = Stamp { incarnation: 1001 + n as u64 * 300, seq: 5 };
         net.reports[0].heard.insert(name(1), stamp);
         net.heartbeat_of(0, &Recipients::All);
         for at in [1, 2] {
             let (heard, _) = &net.heard[at][&name(0)];
-            let Report { state: is, deaf: is_deaf, candidate: is_one, view: has, .. } = *heard.report;
+            let Report { state: is, isolated: is_deaf, candidate: is_one, view: has, .. } = *heard.report;
             assert_eq!((is, is_deaf, is_one, has), (state, deaf, candidate, view));
             assert_eq!(heard.stamp, net.reports[0].stamp);
         }
@@ -406,7 +406,7 @@ fn rejects_mismatched_or_out_of_range_incarnation() {
     let word = beat.write("h0", HEARTBEAT);
     let heard = net.hosts[1].receive(at(net.now), Via::Datagram("h0"), &word).unwrap();
     assert!(heard.message.is_none());
-    assert_eq!(body.heard(beat.stamp, &beat.changes), None);
+    assert_eq!(body.apply_changes(beat.stamp, &beat.changes), None);
     beat.stamp.incarnation = INCARNATION_MAX + 1;
     assert!(net.hosts[1].receive(at(net.now), Via::Datagram("h0"), &beat.write("h0", HEARTBEAT)).is_none());
     let mut report = net.reports[0].clone();
@@ -422,17 +422,18 @@ fn header_is_readable_across_protocol_versions() {
     let (_, _, word) = &net.last[0];
     let (header, _) = Header::read(word).unwrap();
     let stamp = net.reports[0].stamp;
-    assert_eq!(header, Header { version: VERSION, part: Part::Serves, stamp, host: "h0" });
+    assert_eq!(header, Header { version: VERSION, part: ServingRole::Serving, stamp, host: "h0" });
     let stamp = Stamp { seq: stamp.seq + 1, ..stamp };
-    let theirs = Header { version: 2, part: Part::Candidate, stamp, host: "h0" }.write();
+    let theirs = Header { version: 2, part: ServingRole::Candidate, stamp, host: "h0" }.write();
     for (times, via) in [Via::Frame, Via::Datagram("h0")].into_iter().enumerate() {
         let heard = net.hosts[1].receive(at(net.now), via, &theirs);
-        let other = Message::OtherVersion { host: "h0".into(), stamp, part: Part::Candidate, newer: false };
+        let other =
+            Message::OtherVersion { host: "h0".into(), stamp, part: ServingRole::Candidate, newer: false };
         let expected = (times == 0).then_some(other);
         assert_eq!(heard.and_then(|heard| heard.message), expected, "once");
     }
     // A host with a different version does not report what it receives, so it is sent datagrams.
-    assert_eq!(net.hosts[1].unreached(at(net.now)), ["h0"]);
+    assert_eq!(net.hosts[1].unicast_targets(at(net.now)), ["h0"]);
 }
 
 #[test]
@@ -466,17 +467,17 @@ fn largest() -> Report {
         weight: 100,
         view: Some(ViewId([2; 16])),
         drained: (0..64).map(service).collect(),
-        staged: Some(DefinitionId([3; 16])),
+        staged: Some(ConfigId([3; 16])),
         claims: of_all(&half),
         relayed: (0..255).map(|n| (host(n), to(n))).collect(),
         ready: of_all(&half),
         moving: of_all(&half),
         heard: (0..255).map(|n| (host(n), stamp)).collect(),
-        sight: onemac_core::sight::Sight {
-            unseen: (0..255).map(|n| (host(n), Default::default())).collect(),
+        delivery: onemac_core::delivery::Delivery {
+            missing: (0..255).map(|n| (host(n), Default::default())).collect(),
             ..Default::default()
         },
-        ..Report::plain(host(255), stamp, DefinitionId([1; 16]), HostState::Serving)
+        ..Report::minimal(host(255), stamp, ConfigId([1; 16]), HostState::Serving)
     }
 }
 
@@ -495,10 +496,10 @@ fn reassembles_largest_report_from_out_of_order_fragments() {
         speaker.peers.insert(format!("{n:0>63}"), peer);
     }
     let mut words = speaker.send(at(0), (&report, &additions()), &Recipients::All).unwrap().messages;
-    assert!(words.iter().all(|word| word.len() <= CONTENT_MAX));
+    assert!(words.iter().all(|word| word.len() <= MAX_PAYLOAD_LEN));
     let size = speaker.body.as_ref().unwrap().bytes.len();
     println!("{size} bytes in {} pieces", words.len() - 1);
-    assert!((BODY_MAX / 2..=BODY_MAX).contains(&size), "{size}");
+    assert!((MAX_BODY_LEN / 2..=MAX_BODY_LEN).contains(&size), "{size}");
     // A third of the fragments are lost and the rest arrive in reverse order. The missing ones arrive when the body is
     // resent.
     words.reverse();
@@ -527,14 +528,14 @@ fn discards_invalid_fragments() {
     let stamp = Stamp { incarnation: 1, seq: 1 };
     let mut slot = None;
     for piece in [&[0, 0, 255, 255][..], &[1, 0, 1, 0], &[0, 0, 0, 0], &[0, 0]] {
-        assert_eq!(Partial::take(&mut slot, [0; 8], stamp, piece), None);
+        assert_eq!(PartialBody::add_fragment(&mut slot, [0; 8], stamp, piece), None);
         assert!(slot.is_none(), "{piece:?}");
     }
     let bytes = vec![7; 5000];
-    let pieces = pieces::split(&bytes, 1100);
+    let pieces = fragments::split(&bytes, 1100);
     assert_eq!(pieces.len(), 5);
-    let take = |slot: &mut Option<Partial>, seq, digest, piece: &[u8]| {
-        Partial::take(slot, digest, Stamp { incarnation: 1, seq }, piece)
+    let take = |slot: &mut Option<PartialBody>, seq, digest, piece: &[u8]| {
+        PartialBody::add_fragment(slot, digest, Stamp { incarnation: 1, seq }, piece)
     };
     assert_eq!(take(&mut slot, 5, body::digest(&bytes), &pieces[0]), None);
     assert_eq!(take(&mut slot, 4, [9; 8], &pieces[1]), None, "an earlier one displaces nothing");
@@ -551,7 +552,7 @@ fn host_learns_previous_incarnation_that_peers_never_trusted() {
     net.datagrams_cut.extend([(0, 1), (0, 2)]);
     net.heartbeat_of(0, &Recipients::All);
     net.datagrams_cut.clear();
-    net.begin_anew(0, 500);
+    net.restart(0, 500);
     net.heartbeats(5);
     let told = net.heard[0][&name(1)].0.acknowledged;
     assert_eq!(told, Some(Stamp { incarnation: 1000, seq: 0 }));
@@ -564,7 +565,7 @@ fn host_learns_previous_incarnation_from_delayed_other_version_message() {
     let mut net = Net::new(2);
     net.heartbeats(4);
     let stamp = Stamp { incarnation: 2000, seq: 50 };
-    let late = Header { version: VERSION + 1, part: Part::Serves, stamp, host: &name(0) }.write();
+    let late = Header { version: VERSION + 1, part: ServingRole::Serving, stamp, host: &name(0) }.write();
     net.deliver(0, 1, false, &late);
     net.heartbeats(3);
     let told = net.heard[0][&name(1)].0.acknowledged;
@@ -572,5 +573,5 @@ fn host_learns_previous_incarnation_from_delayed_other_version_message() {
 }
 
 fn additions() -> Additions {
-    (More { speaks: 8, ..More::default() }, Default::default())
+    (ReportExtension { protocol_version: 8, ..ReportExtension::default() }, Default::default())
 }

@@ -45,7 +45,7 @@ pub enum Verified<'a> {
     /// A frame with our secret but no mark, sent by a host running release 0.1.
     Unmarked(&'a [u8]),
     /// A frame with our secret from a cluster with a different name.
-    Elsewhere(&'a [u8]),
+    OtherCluster(&'a [u8]),
     /// A frame that was not authenticated with our secret.
     Forged,
 }
@@ -112,7 +112,7 @@ impl FrameAuthenticator {
             Some(Some(mark)) if is_authentic(mac(&blake3::keyed_hash(marking, &found)), *mark) => {
                 Verified::Ours(content)
             }
-            Some(_) => Verified::Elsewhere(content),
+            Some(_) => Verified::OtherCluster(content),
         }
     }
 }
@@ -130,7 +130,7 @@ pub fn content(frame: &[u8]) -> Option<&[u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::message::CONTENT_MAX;
+    use crate::message::MAX_PAYLOAD_LEN;
 
     const MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
@@ -167,7 +167,7 @@ mod tests {
         frame.resize(60, 0);
         assert_eq!(ours.verify(&frame), OURS);
         // Like a datagram, a frame with the maximum content fits in an MTU of 1280.
-        assert!(ours.sign(&[0; CONTENT_MAX])[0].len() <= 14 + 1280);
+        assert!(ours.sign(&[0; MAX_PAYLOAD_LEN])[0].len() <= 14 + 1280);
     }
 
     /// `/etc/onemac` was copied, and the copy was given a different cluster name.
@@ -175,7 +175,7 @@ mod tests {
     fn detects_other_cluster_with_same_secret() {
         let copy = FrameAuthenticator::new("test", &[key(1)], MAC);
         let frame = copy.sign(b"message").remove(0);
-        assert_eq!(authenticator(&[1]).verify(&frame), Verified::Elsewhere(b"message"));
+        assert_eq!(authenticator(&[1]).verify(&frame), Verified::OtherCluster(b"message"));
         assert_eq!(copy.verify(&frame), OURS);
     }
 

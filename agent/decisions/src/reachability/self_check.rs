@@ -9,11 +9,11 @@ use std::time::Duration;
 use onemac_core::time::{Time, Timing};
 
 /// Time for which a host that loses most incoming frames assumes that a silent peer is still running.
-pub const LOSSY_PATIENCE: Duration = Duration::from_secs(20);
+pub const LOSSY_PEER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The peers that may be running and do not acknowledge this host in time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Unresponsive {
+pub struct UnresponsivePeers {
     /// Number of these peers that were heard from within the last two expiry periods.
     pub recent: usize,
     /// When this host last heard from one of these peers whose own self-check has not failed.
@@ -48,7 +48,7 @@ pub(super) struct Witness {
 /// The evidence collected since the peers stopped acknowledging this host.
 #[derive(Debug, Default)]
 pub(super) struct SelfCheck {
-    peers: Unresponsive,
+    peers: UnresponsivePeers,
     /// When the last peer became unresponsive.
     since: Time,
     /// When the peers became responsive again.
@@ -70,7 +70,7 @@ pub(super) struct SelfCheck {
 impl SelfCheck {
     /// Updates the state of the peers and the best machine to probe. Restarts the check when another peer becomes
     /// unresponsive.
-    pub fn follow(&mut self, now: Time, peers: Unresponsive, best: Option<Witness>, timing: &Timing) {
+    pub fn update(&mut self, now: Time, peers: UnresponsivePeers, best: Option<Witness>, timing: &Timing) {
         if self.suspended.take().is_some() {
             (self.passed, self.wants_burst) = (None, true);
         }
@@ -80,7 +80,7 @@ impl SelfCheck {
                 best.map(|it| Witness { was_dependable: it.was_dependable && peers.recent > 0, ..it });
             *self = SelfCheck { since: now, witness, wants_burst: best.is_some(), ..SelfCheck::default() };
         } else if let Some((before, heard)) = self.peers.last_heard.zip(peers.last_heard) {
-            self.is_lossy |= self.passed == Some(false) && heard.since(before) > timing.silence();
+            self.is_lossy |= self.passed == Some(false) && heard.since(before) > timing.silence_timeout();
         }
         if let Some((witness, best)) = self.witness.as_mut().zip(best) {
             witness.should_reply = best.should_reply;
@@ -96,7 +96,7 @@ impl SelfCheck {
     }
 
     /// Records a reply. A reply to a regular probe triggers another burst, unless the last burst passed.
-    pub fn replied(&mut self, address: IpAddr, is_regular: bool) {
+    pub fn record_reply(&mut self, address: IpAddr, is_regular: bool) {
         self.receives_ip |= address.is_ipv6();
         if !is_regular || self.passed == Some(true) {
             return;
@@ -105,12 +105,12 @@ impl SelfCheck {
         (self.regular_replies, self.wants_burst) = (self.regular_replies + 1, true);
         // A rate-limited router never passes a burst, and there is no sign of a peer that could do better.
         if self.regular_replies >= 2 && !self.has_heard_peer() {
-            self.finished(true);
+            self.record_burst_result(true);
         }
     }
 
     /// Records a lost regular probe. This triggers another burst only while an unresponsive peer may be serving.
-    pub fn missed(&mut self, address: IpAddr) {
+    pub fn record_loss(&mut self, address: IpAddr) {
         if self.witness.is_some_and(|witness| witness.address == address) {
             self.regular_replies = 0;
             self.wants_burst |= self.passed == Some(true) && self.has_heard_peer() && self.peers.recent > 0;
@@ -136,7 +136,7 @@ impl SelfCheck {
     }
 
     /// Records the result of a burst.
-    pub fn finished(&mut self, passed: bool) {
+    pub fn record_burst_result(&mut self, passed: bool) {
         (self.passed, self.wants_burst) = (Some(passed), false);
         self.is_lossy &= !passed;
     }
@@ -164,7 +164,7 @@ impl SelfCheck {
             // A port filter may pass ARP and nothing else.
             Some(self.receives_ip || !self.hears_peer_by_arp)
         } else if self.has_failed() {
-            let patience = if self.is_lossy { LOSSY_PATIENCE } else { timing.expiry() };
+            let patience = if self.is_lossy { LOSSY_PEER_TIMEOUT } else { timing.expiry() };
             Some(self.has_clients && peer_is_silent_for(patience))
         } else {
             (self.has_clients && !self.wants_burst && peer_is_silent_for(timing.expiry() * 2)).then_some(true)

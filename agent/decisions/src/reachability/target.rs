@@ -10,7 +10,7 @@ const FAILING: u32 = 5;
 const LOSSY: u32 = 8;
 const STILL_LOSSY: u32 = 3;
 /// Time within which every host notices that a router has failed or returned. Until then the hosts' results may differ.
-const NOTICED: Duration = Duration::from_secs(3);
+const DETECTION_TIME: Duration = Duration::from_secs(3);
 /// Time to wait for late replies before probes count as really lost.
 const LATE_REPLIES: Duration = Duration::from_millis(500);
 /// Age after which a reply is no longer evidence that the machine is up.
@@ -106,7 +106,7 @@ impl Target {
     }
 
     /// Whether it has replied to one of its last probes, or has not been probed yet.
-    pub fn is_promising(&self) -> bool {
+    pub fn may_be_reachable(&self) -> bool {
         self.lost_of_last(2) < if self.mac.is_some() { 2 } else { 1 }
     }
 
@@ -126,12 +126,12 @@ impl Target {
 
     /// Whether probes from this host fail while the machine replies to another host.
     pub fn fails_only_here(&self, now: Time) -> bool {
-        let has_lasted = |since: Option<Time>| since.is_some_and(|since| now.since(since) >= NOTICED);
+        let has_lasted = |since: Option<Time>| since.is_some_and(|since| now.since(since) >= DETECTION_TIME);
         // A router that goes down or comes up loses one contiguous run of probes. Scattered losses rule that out
         // immediately.
         let is_scattered = runs(self.losses & 0xff) > 1;
         // A handover over a link that delays frames would duplicate replies. The self-check deals with such a link.
-        let is_delayed = self.late_reply.is_some_and(|at| now.since(at) < NOTICED * 2);
+        let is_delayed = self.late_reply.is_some_and(|at| now.since(at) < DETECTION_TIME * 2);
         self.mac.is_some()
             && !is_delayed
             && self.failing_since.is_some_and(|since| now.since(since) >= LATE_REPLIES)

@@ -8,7 +8,7 @@ const OTHER_MAC: [u8; 6] = [2, 0, 0, 0, 0, 2];
 struct Host {
     reachability: Reachability,
     ms: u64,
-    peers: Option<Unresponsive>,
+    peers: Option<UnresponsivePeers>,
     probes: u32,
 }
 
@@ -36,11 +36,11 @@ impl Host {
     fn run(&mut self, ms: u64, mut replies: impl FnMut(u32) -> bool) {
         for _ in 0..ms / 10 {
             self.ms += 10;
-            self.reachability.compare(self.now(), |_| true);
+            self.reachability.record_peer_results(self.now(), |_| true);
             for probe in self.reachability.poll(self.now(), self.peers) {
                 self.probes += 1;
                 if replies(self.probes) {
-                    self.reachability.reply(self.now(), probe.target, ROUTER_MAC);
+                    self.reachability.handle_reply(self.now(), probe.target, ROUTER_MAC);
                 }
             }
         }
@@ -48,7 +48,7 @@ impl Host {
 
     /// Simulates a peer that was just heard from but does not acknowledge this host.
     fn hear_peer(&mut self) {
-        self.peers = Some(Unresponsive { recent: 1, last_heard: Some(self.now()), is_serving: true });
+        self.peers = Some(UnresponsivePeers { recent: 1, last_heard: Some(self.now()), is_serving: true });
     }
 
     fn verdict(&self) -> Option<bool> {
@@ -138,7 +138,7 @@ fn failed_host_serves_when_its_peer_has_failed_too() {
     let mut host = Host::healthy();
     host.lose_both();
     host.reachability.observe(Traffic::Routed);
-    host.peers = Some(Unresponsive { recent: 1, last_heard: None, is_serving: false });
+    host.peers = Some(UnresponsivePeers { recent: 1, last_heard: None, is_serving: false });
     host.run(10, |_| false);
     assert_eq!((host.verdict(), host.reachability.has_failed()), (Some(true), true));
 }
@@ -216,7 +216,7 @@ fn neighbours_are_tried_in_turn_until_one_replies() {
         for Probe { target, .. } in reachability.poll(now, None) {
             probed.extend((probed.last() != Some(&target)).then_some(target));
             if target == neighbours[1] {
-                reachability.reply(now, target, OTHER_MAC);
+                reachability.handle_reply(now, target, OTHER_MAC);
             }
         }
     }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use onemac_config::{
     Backends, Engine, Flag, Gateway, Keyword, MAX_SERVERS, Method, Netmask, Quorum, Scheduler, Server,
-    ServerAddress, Sorry, Tunnel, address_fault,
+    ServerAddress, SorryServer, Tunnel, address_fault,
 };
 
-use crate::lvs::{RealServer, Target, Virtual};
+use crate::lvs::{RealServer, Target, VirtualService};
 use crate::notes::Note;
 
 /// The longest persistence timeout that a config allows.
@@ -17,15 +17,15 @@ const PERSISTENCE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The addresses needed to convert real servers: the VIPs, the hosts' own addresses (if all are known), and the
 /// servers' gateways with their line and interface.
-pub(super) type Surroundings<'a> = (&'a [IpAddr], &'a [IpAddr], &'a [(usize, IpAddr, String)]);
+pub(super) type KnownAddresses<'a> = (&'a [IpAddr], &'a [IpAddr], &'a [(usize, IpAddr, String)]);
 
 /// Converts the backends of a service. Returns `None` and adds a note if no server can be imported.
 pub(super) fn backends(
-    service: &Virtual,
-    (vips, hosts, gateways): Surroundings<'_>,
+    service: &VirtualService,
+    (vips, hosts, gateways): KnownAddresses<'_>,
     lost: &mut Vec<Note>,
 ) -> Option<Backends> {
-    let way = way(&service.servers);
+    let way = majority_method(&service.servers);
     let (method, tunnel) = way;
     let mut servers: Vec<Server> = Vec::new();
     let mut known = HashSet::new();
@@ -44,8 +44,8 @@ pub(super) fn backends(
             tell(format!(
                 "skipped, because it uses the method {} while the others use {}. A service has only one method, so move it to a \
                  separate service",
-                told((real.method, real.tunnel)),
-                told(way)
+                describe_method((real.method, real.tunnel)),
+                describe_method(way)
             ));
             continue;
         }
@@ -73,7 +73,7 @@ pub(super) fn backends(
         }
         servers.push(server);
     }
-    let scheduler = directors_among(&mut servers, hosts, service, method, lost);
+    let scheduler = resolve_director_servers(&mut servers, hosts, service, method, lost);
     let mut tell = |what: String| lost.push(Note::new(service.line, what));
     if servers.is_empty() {
         tell("this virtual service is skipped, because none of its real servers can be imported".into());
@@ -128,10 +128,10 @@ pub(super) fn backends(
 
 /// Handles directors that are also real servers, and returns the scheduler to use. If every director is a real server,
 /// each serves its own clients, so they are replaced by a single `local` server with the sum of their weights.
-fn directors_among(
+fn resolve_director_servers(
     servers: &mut Vec<Server>,
     hosts: &[IpAddr],
-    service: &Virtual,
+    service: &VirtualService,
     method: Method,
     lost: &mut Vec<Note>,
 ) -> Scheduler {
@@ -162,14 +162,14 @@ fn directors_among(
 }
 
 /// Returns the forwarding method that most servers use, preferring the first one on a tie.
-fn way(servers: &[RealServer]) -> (Method, Tunnel) {
+fn majority_method(servers: &[RealServer]) -> (Method, Tunnel) {
     let ways = || servers.iter().map(|server| (server.method, server.tunnel));
     let count = |way: &(Method, Tunnel)| ways().filter(|other| other == way).count();
     // Iterate in reverse, because `max_by_key` returns the last element on a tie.
     ways().rev().max_by_key(count).unwrap_or((Method::Nat, Tunnel::Ipip))
 }
 
-fn told((method, tunnel): (Method, Tunnel)) -> String {
+fn describe_method((method, tunnel): (Method, Tunnel)) -> String {
     match tunnel {
         Tunnel::Ipip => method.to_string(),
         Tunnel::Gue { port } => format!("{method} (gue, port {port})"),
@@ -186,7 +186,7 @@ fn place(address: IpAddr, vips: &[IpAddr]) -> Result<ServerAddress, &'static str
     address_fault(address).map_or(Ok(ServerAddress::Ip(address)), Err)
 }
 
-fn same_family(service: &Virtual, server: IpAddr, vips: &[IpAddr]) -> bool {
+fn same_family(service: &VirtualService, server: IpAddr, vips: &[IpAddr]) -> bool {
     match service.target {
         Target::Address { address, .. } => address.is_ipv4() == server.is_ipv4(),
         Target::Mark { .. } => vips.iter().any(|vip| vip.is_ipv4() == server.is_ipv4()),
@@ -194,7 +194,7 @@ fn same_family(service: &Virtual, server: IpAddr, vips: &[IpAddr]) -> bool {
 }
 
 /// The server's port, if it differs from the service's.
-fn port(service: &Virtual, server: &RealServer) -> Option<u16> {
+fn port(service: &VirtualService, server: &RealServer) -> Option<u16> {
     let own = server.port.filter(|port| *port != 0);
     match service.target {
         Target::Address { port, .. } => own.filter(|own| *own != port),
@@ -202,7 +202,7 @@ fn port(service: &Virtual, server: &RealServer) -> Option<u16> {
     }
 }
 
-fn flags(service: &Virtual, method: Method, tell: &mut impl FnMut(String)) -> Vec<Flag> {
+fn flags(service: &VirtualService, method: Method, tell: &mut impl FnMut(String)) -> Vec<Flag> {
     let hashes = matches!(service.scheduler, Scheduler::Sh | Scheduler::Mh);
     let mut flags = service.flags.clone();
     flags.retain(|flag| {
@@ -224,7 +224,7 @@ fn flags(service: &Virtual, method: Method, tell: &mut impl FnMut(String)) -> Ve
     flags
 }
 
-fn netmask(service: &Virtual, tell: &mut impl FnMut(String)) -> Option<Netmask> {
+fn netmask(service: &VirtualService, tell: &mut impl FnMut(String)) -> Option<Netmask> {
     let mask = service.netmask.filter(|_| service.persistence.is_some())?;
     let ipv6 = match service.target {
         Target::Address { address, .. } => address.is_ipv6(),
@@ -238,7 +238,7 @@ fn netmask(service: &Virtual, tell: &mut impl FnMut(String)) -> Option<Netmask> 
 }
 
 /// Converts the quorum, expressing it as a number of servers where that is equivalent.
-fn quorum(service: &Virtual, servers: &[Server]) -> Quorum {
+fn quorum(service: &VirtualService, servers: &[Server]) -> Quorum {
     let (weight, hysteresis) = service.quorum;
     let least = u16::try_from(weight).ok().filter(|least| usize::from(*least) <= servers.len());
     match least.filter(|least| *least <= 1 || servers.iter().all(|server| server.weight == 1)) {
@@ -248,7 +248,12 @@ fn quorum(service: &Virtual, servers: &[Server]) -> Quorum {
     }
 }
 
-fn sorry(service: &Virtual, method: Method, vips: &[IpAddr], tell: &mut impl FnMut(String)) -> Option<Sorry> {
+fn sorry(
+    service: &VirtualService,
+    method: Method,
+    vips: &[IpAddr],
+    tell: &mut impl FnMut(String),
+) -> Option<SorryServer> {
     let (address, port) = service.sorry?;
     if !same_family(service, address, vips) {
         tell(format!(
@@ -259,7 +264,7 @@ fn sorry(service: &Virtual, method: Method, vips: &[IpAddr], tell: &mut impl FnM
     let own = RealServer::new(service.line, address, port, method);
     match place(address, vips) {
         Ok(address) => {
-            Some(Sorry { address, port: self::port(service, &own).filter(|_| method == Method::Nat) })
+            Some(SorryServer { address, port: self::port(service, &own).filter(|_| method == Method::Nat) })
         }
         Err(fault) => {
             tell(format!("the sorry server {address} is skipped, because it is {fault}"));

@@ -4,11 +4,11 @@ use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 
-use onemac_config::{Affinity, Service, address_fault, is_agents_device, services_to_yaml};
+use onemac_config::{Affinity, Service, address_fault, is_agent_interface, services_to_yaml};
 
 use super::{Built, Director};
-use crate::general::General;
-use crate::lvs::Virtual;
+use crate::global_settings::GlobalSettings;
+use crate::lvs::VirtualService;
 use crate::notes::Note;
 
 /// The conventional gossip port.
@@ -26,11 +26,11 @@ pub(super) fn hosts(
     directors: &[Director],
     interface: Option<&str>,
     vips: &[IpAddr],
-    services: &[Virtual],
+    services: &[VirtualService],
     placeholders: &mut Vec<Note>,
 ) -> Vec<Host> {
-    let mut known: Vec<Director> = directors.iter().map(|director| fit(director, vips)).collect();
-    let interface = interface.filter(|name| is_device(name));
+    let mut known: Vec<Director> = directors.iter().map(|director| sanitize(director, vips)).collect();
+    let interface = interface.filter(|name| is_valid_interface(name));
     if known.len() > 1 && interface.is_some() && known.iter().all(|director| director.address.is_some()) {
         if known.iter().any(|director| director.name.is_none()) {
             placeholders.push(Note::general(
@@ -65,7 +65,7 @@ pub(super) fn hosts(
 }
 
 /// Returns a copy of the director without any name or address that the config parser would reject.
-fn fit(director: &Director, vips: &[IpAddr]) -> Director {
+fn sanitize(director: &Director, vips: &[IpAddr]) -> Director {
     let fits = |c: char| if c.is_ascii_alphanumeric() || c == '.' { c } else { '-' };
     let name = director.name.as_ref().map(|name| name.chars().map(fits).take(63).collect::<String>());
     let is_right =
@@ -75,25 +75,25 @@ fn fit(director: &Director, vips: &[IpAddr]) -> Director {
         address: director
             .address
             .filter(|address| address_fault(*address).is_none() && !vips.contains(address)),
-        interface: director.interface.clone().filter(|name| is_device(name)),
+        interface: director.interface.clone().filter(|name| is_valid_interface(name)),
     }
 }
 
-fn is_device(name: &str) -> bool {
+fn is_valid_interface(name: &str) -> bool {
     (1..=15).contains(&name.len())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
-        && !is_agents_device(name)
+        && !is_agent_interface(name)
         && !["lo", "all", "default", ".", ".."].contains(&name)
 }
 
 /// A generated config, before it is rendered as YAML.
-pub(super) struct Definition {
+pub(super) struct ConfigText {
     pub(super) program: &'static str,
     /// The VIPs with their prefix lengths.
     pub(super) vips: Vec<(IpAddr, Option<u8>)>,
     pub(super) hosts: Vec<Host>,
     pub(super) port_offset: u16,
-    pub(super) general: General,
+    pub(super) general: GlobalSettings,
     pub(super) built: Vec<Built>,
     pub(super) placeholders: Vec<Note>,
 }
@@ -108,7 +108,7 @@ pub(super) enum Part {
     Service(usize),
 }
 
-impl Definition {
+impl ConfigText {
     pub(super) fn text(&self) -> String {
         let services: Vec<Service> = self.built.iter().map(|(_, service)| service.clone()).collect();
         let mut out = format!(
@@ -156,10 +156,10 @@ impl Definition {
     }
 
     /// Removes a part and returns its line in the source file and its description.
-    pub(super) fn take_out(&mut self, part: Part) -> Option<(Option<usize>, String)> {
+    pub(super) fn remove_part(&mut self, part: Part) -> Option<(Option<usize>, String)> {
         match part {
             Part::General => {
-                self.general = General::default();
+                self.general = GlobalSettings::default();
                 Some((None, "connection synchronisation and IPVS timeouts".into()))
             }
             Part::Check(index) => {

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Maximum number of addresses in a range. This is far more than a config allows, but still few enough to enumerate.
-const MOST: u128 = 4096;
+const MAX_RANGE_LEN: u128 = 4096;
 
 /// Expands a single address or a range such as `192.0.2.1-10`, `192.0.2.250-192.0.3.5` or `192.0.2.8/29`. IPv6 supports
 /// the same forms.
@@ -25,14 +25,14 @@ pub(super) fn addresses(text: &str) -> Result<Vec<IpAddr>, String> {
         if bits(first) & hosts != 0 {
             return Err(format!("`{text}`: a range in CIDR notation must start at its network address"));
         }
-        (first, of_bits(first, bits(first) | hosts))
+        (first, address_from_bits(first, bits(first) | hosts))
     };
     let count = bits(last).checked_sub(bits(first)).filter(|_| first.is_ipv4() == last.is_ipv4());
     let count = count.ok_or_else(wrong)?;
-    if count >= MOST {
-        return Err(format!("`{text}` is a range of more than {MOST} addresses"));
+    if count >= MAX_RANGE_LEN {
+        return Err(format!("`{text}` is a range of more than {MAX_RANGE_LEN} addresses"));
     }
-    Ok((0..=count).map(|n| of_bits(first, bits(first) + n)).collect())
+    Ok((0..=count).map(|n| address_from_bits(first, bits(first) + n)).collect())
 }
 
 /// Parses the end of a range, which is either a full address or only its last component.
@@ -44,7 +44,7 @@ fn last(first: IpAddr, end: &str) -> Option<IpAddr> {
         IpAddr::V4(_) => bits(first) & !0xff | u128::from(end.parse::<u8>().ok()?),
         IpAddr::V6(_) => bits(first) & !0xffff | u128::from(u16::from_str_radix(end, 16).ok()?),
     };
-    Some(of_bits(first, last))
+    Some(address_from_bits(first, last))
 }
 
 fn bits(address: IpAddr) -> u128 {
@@ -54,7 +54,7 @@ fn bits(address: IpAddr) -> u128 {
     }
 }
 
-fn of_bits(like: IpAddr, bits: u128) -> IpAddr {
+fn address_from_bits(like: IpAddr, bits: u128) -> IpAddr {
     match (like, u32::try_from(bits)) {
         (IpAddr::V4(_), Ok(bits)) => Ipv4Addr::from_bits(bits).into(),
         _ => Ipv6Addr::from_bits(bits).into(),

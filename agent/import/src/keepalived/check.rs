@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use onemac_config::{
-    Bytes, Check, CheckKind, ClientCertificate, Keyword, Method, Rcode, RecordType, TlsOptions,
+    BytePattern, Check, CheckKind, ClientCertificate, Keyword, Method, Rcode, RecordType, TlsOptions,
 };
 
 use super::command::for_any_server;
@@ -58,7 +58,7 @@ impl Reader<'_> {
                     server.address,
                     first.keyword()
                 );
-                self.lost(check, what);
+                self.report_unsupported(check, what);
                 continue;
             }
             let blocks = [check, real, service];
@@ -76,7 +76,7 @@ impl Reader<'_> {
         self.client_certificate =
             path("certificate").map(|cert| ClientCertificate { cert, key: path("key") });
         if let Some(password) = block.get("password") {
-            self.lost(password, "encrypted private keys are not supported. Decrypt the key with `openssl pkey`, and update `client_key`");
+            self.report_unsupported(password, "encrypted private keys are not supported. Decrypt the key with `openssl pkey`, and update `client_key`");
         }
     }
 
@@ -85,7 +85,10 @@ impl Reader<'_> {
         // Older files have a `host` block for the address and port of SMTP_CHECK.
         let host = check.all("host").next();
         for more in check.all("host").skip(1) {
-            self.lost(more, "this `host` of SMTP_CHECK is skipped: a check connects to only one host");
+            self.report_unsupported(
+                more,
+                "this `host` of SMTP_CHECK is skipped: a check connects to only one host",
+            );
         }
         if let Some(host) = host {
             self.review(&["connection", "check"], host);
@@ -107,7 +110,7 @@ impl Reader<'_> {
                 other.value().unwrap_or_default(),
                 server.address
             );
-            self.lost(&other, what);
+            self.report_unsupported(&other, what);
             return own;
         }
         let Some(port) = port else { return own };
@@ -154,7 +157,7 @@ impl Reader<'_> {
         // does.
         let interval = if retries == 0 { delay_loop } else { delay.min(delay_loop) };
         let timeout = timeout.clamp(0.1, INTERVAL_MAX);
-        self.ask_for_interval(check, delay_loop, timeout);
+        self.note_stretched_interval(check, delay_loop, timeout);
         let interval = interval.clamp(timeout, INTERVAL_MAX);
         let time = |seconds: f64| Duration::from_millis((seconds * 1000.0).round() as u64);
         (time(interval), time(timeout), u8::try_from(retries.saturating_add(1)).unwrap_or(100).min(100))
@@ -174,7 +177,7 @@ impl Reader<'_> {
                     let statement = check.get(keyword)?;
                     let text = statement.words[1..].join(" ");
                     let wrong = || format!("`{keyword} {text}`: expected hexadecimal digits");
-                    self.read(statement, Bytes::parse(&text).ok_or_else(wrong))
+                    self.read(statement, BytePattern::parse(&text).ok_or_else(wrong))
                 };
                 CheckKind::Udp { send: bytes("payload").unwrap_or_default(), reply: bytes("require_reply") }
             }
@@ -183,7 +186,7 @@ impl Reader<'_> {
                 let asked = value("type").unwrap_or_else(|| "SOA".into()).to_ascii_uppercase();
                 let Some(record) = RecordType::ALL.iter().copied().find(|record| record.as_str() == asked)
                 else {
-                    self.lost(
+                    self.report_unsupported(
                         check,
                         format_args!("DNS_CHECK is skipped: the record type {asked} is not supported"),
                     );
@@ -199,7 +202,7 @@ impl Reader<'_> {
                 if let Some(dynamic) = check.get("misc_dynamic") {
                     let what = "`misc_dynamic`: every exit code except 1 still counts as healthy, but it no longer sets the weight. \
                                 For dynamic weights, use `feedback: true`";
-                    self.lost(dynamic, what);
+                    self.report_unsupported(dynamic, what);
                     let wrapper = "\"$@\"; [ $? -ne 1 ]";
                     command = ["/bin/sh", "-c", wrapper, "sh"]
                         .map(String::from)
@@ -217,7 +220,7 @@ impl Reader<'_> {
         let mut urls = check.all("url").filter(|url| url.get("path").is_some());
         let Some(url) = urls.next() else {
             // keepalived checks nothing in this case.
-            self.lost(
+            self.report_unsupported(
                 check,
                 format_args!("{} is skipped, because it has no `url` with a `path`", check.keyword()),
             );
@@ -225,7 +228,10 @@ impl Reader<'_> {
         };
         for more in urls {
             let path = more.get("path").and_then(Statement::value).unwrap_or("/");
-            self.lost(more, format_args!("the url {path} is skipped: a check requests only one URL"));
+            self.report_unsupported(
+                more,
+                format_args!("the url {path} is skipped: a check requests only one URL"),
+            );
         }
         self.review(&["url"], url);
         // Multiple `status_code` lines accumulate.
@@ -246,7 +252,7 @@ impl Reader<'_> {
         if let (Some(named), Some(sni), Some(statement)) = (&named, &sni, check.get("sni_name"))
             && named != sni
         {
-            self.lost(
+            self.report_unsupported(
                 statement,
                 format_args!(
                     "`sni_name {sni}`: a check uses one name for both SNI and the Host header, here {named}"
@@ -260,7 +266,7 @@ impl Reader<'_> {
             let text = statement.value().unwrap_or_default();
             let is_plain = !text.is_empty() && !text.contains(|c| ".*+?()[]{}|^$\\".contains(c));
             if !is_plain {
-                self.lost(statement, format_args!("`regex {text}`: regular expressions are not supported. Set `body` to a literal string instead"));
+                self.report_unsupported(statement, format_args!("`regex {text}`: regular expressions are not supported. Set `body` to a literal string instead"));
             }
             is_plain.then(|| text.to_owned())
         });
@@ -276,7 +282,7 @@ impl Reader<'_> {
             let text = statement.value().unwrap_or_default().to_ascii_lowercase();
             let is_digest = text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
             if !is_digest {
-                self.lost(
+                self.report_unsupported(
                     statement,
                     format_args!("`digest {text}`: an MD5 digest has 32 hexadecimal digits"),
                 );
@@ -305,7 +311,7 @@ fn inherited<'a>(blocks: &[&'a Statement], keyword: &str) -> Option<&'a Statemen
 
 /// Returns a single check if all servers of a service share it, or one check per server otherwise. `own` is the
 /// service's port, if known.
-pub(super) fn of_servers(
+pub(super) fn consolidate(
     checks: Vec<(RealServer, Option<Check>)>,
     own: Option<u16>,
 ) -> (Option<Check>, Vec<Option<Check>>) {

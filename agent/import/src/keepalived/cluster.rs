@@ -15,9 +15,9 @@ use super::vrrp::{Instance, Vip};
 use super::{Options, gateway, real_servers};
 use crate::assemble::Source;
 use crate::lvs::Target;
-use crate::notes::{Faults, Note};
+use crate::notes::{ImportErrors, Note};
 
-pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Source, Faults> {
+pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Source, ImportErrors> {
     let mut sources = nodes.iter_mut().map(|node| std::mem::take(&mut node.source));
     let mut source = sources.next().unwrap_or_default();
     let mut other_services = Vec::new();
@@ -47,8 +47,8 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
                 .retain(|it| !matches!(it.kind, Kind::Interface) || Some(&it.name) != interface.as_ref());
             source.directors[*host].interface = interface;
         }
-        let holding = election::holding(router, addresses, nodes.len(), &mut source);
-        source.holdings.extend(holding);
+        let holding = election::vip_group(router, addresses, nodes.len(), &mut source);
+        source.vip_groups.extend(holding);
     }
     let instances: Vec<&Instance> = routers.iter().map(|router| &router[0].instance).collect();
     gateway::decide(&instances, layout.has_two_sides, options.router, &mut source);
@@ -132,7 +132,7 @@ impl Layout {
     }
 
     /// If `--interface` was given, drops the virtual servers on other interfaces.
-    fn restrict(&self, instances: &[Instance], source: &mut Source) -> Result<(), Faults> {
+    fn restrict(&self, instances: &[Instance], source: &mut Source) -> Result<(), ImportErrors> {
         if !self.is_explicit {
             return Ok(());
         }
@@ -151,7 +151,7 @@ impl Layout {
             let what = format_args!(
                 "no virtual_ipaddress is on {chosen}. Choose another interface, or omit --interface"
             );
-            return Err(Faults::one(Note::general(what)));
+            return Err(ImportErrors::one(Note::general(what)));
         };
         // Agents on the same host may share a gossip address, so each needs its own port.
         source.port_offset = 1 + place.min(1000) as u16;

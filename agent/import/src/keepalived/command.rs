@@ -6,7 +6,7 @@ use super::syntax::Statement;
 use crate::words::words;
 
 /// The binary used to look up commands by name, because a config requires an absolute path.
-const BY_NAME: &str = "/usr/bin/env";
+const ENV_BINARY: &str = "/usr/bin/env";
 /// The shell for commands that use shell syntax. `[[` and `/dev/tcp` require bash.
 const SHELL: &str = "/bin/bash";
 
@@ -19,7 +19,7 @@ impl Reader<'_> {
                 "{owner} uses {directory}, which onemac's systemd unit hides from health checks. Move the script and the files \
                  that it reads elsewhere, such as /usr/local/bin and /run, and update `command`"
             );
-            self.lost(statement, what);
+            self.report_unsupported(statement, what);
         }
         if !needs_shell(text) {
             return Some(words);
@@ -28,7 +28,7 @@ impl Reader<'_> {
             "`{text}` uses shell syntax. keepalived 2 runs commands without a shell, but the imported check runs it in bash, so its \
              result may differ. Test the command before you start the agent"
         );
-        self.lost(statement, what);
+        self.report_unsupported(statement, what);
         Some(vec![SHELL.into(), "-c".into(), text.into()])
     }
 }
@@ -69,18 +69,18 @@ fn command(text: &str) -> Result<Vec<String>, String> {
     match words.first() {
         None => return Err("the command is empty".into()),
         Some(program) if program.starts_with('/') => {}
-        Some(_) => words.insert(0, BY_NAME.to_owned()),
+        Some(_) => words.insert(0, ENV_BINARY.to_owned()),
     }
     Ok(words)
 }
 
 /// Wraps a command so that its exit status is inverted.
-pub(super) fn reversed(command: &[String]) -> Vec<String> {
-    vec!["/bin/sh".into(), "-c".into(), format!("! {}", for_shell(command))]
+pub(super) fn negate(command: &[String]) -> Vec<String> {
+    vec!["/bin/sh".into(), "-c".into(), format!("! {}", shell_join(command))]
 }
 
 /// Formats a command as a shell command line, with quoting.
-pub(super) fn for_shell(words: &[String]) -> String {
+pub(super) fn shell_join(words: &[String]) -> String {
     words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
 }
 

@@ -11,7 +11,7 @@ use onemac_config::AllFailed;
 
 use super::tracking::{self, Tracker};
 use super::vrrp::Instance;
-use crate::assemble::{Holding, Source};
+use crate::assemble::{Source, VipGroup};
 use crate::notes::Note;
 
 /// One node's instance of a virtual router.
@@ -23,12 +23,12 @@ pub(super) struct Candidate {
 
 /// Determines the rules by which `addresses` fail over between hosts. `nodes` is the number of hosts whose
 /// configuration was read.
-pub(super) fn holding(
+pub(super) fn vip_group(
     candidates: &[Candidate],
     addresses: Vec<IpAddr>,
     nodes: usize,
     source: &mut Source,
-) -> Option<Holding> {
+) -> Option<VipGroup> {
     let first = &candidates.first()?.instance;
     let mut ranked: Vec<&Candidate> = candidates.iter().collect();
     // With equal priorities, the node that starts as master keeps the role. Otherwise, the higher address wins.
@@ -62,7 +62,7 @@ pub(super) fn holding(
         source.lost.push(Note::new(tracker.line, what));
     }
     let delay = preferred.preempt_delay.filter(|_| preempt);
-    Some(Holding {
+    Some(VipGroup {
         line: first.line,
         name: first.name.clone(),
         group: first.group,

@@ -25,7 +25,7 @@ const LENGTH_MAX: usize = 1 << 14;
 const PREDEFINED: [&str; 4] = ["${_PWD}", "${_INSTANCE}", "${_RANDOM", "${_ENV"];
 
 /// A variable and its value.
-struct Definition {
+struct Variable {
     name: String,
     lines: Vec<String>,
 }
@@ -60,7 +60,7 @@ pub(super) fn expand(text: &str, offset: usize, host: Option<&str>, notes: &mut 
             if let Some((name, rest)) = condition(&line.text) {
                 let applies = name.strip_prefix('^').map_or(host == Some(name), |name| host != Some(name));
                 waiting.extend(applies.then(|| Line { number, text: rest.to_owned() }));
-            } else if let Some((name, first)) = definition(&line.text) {
+            } else if let Some((name, first)) = parse_assignment(&line.text) {
                 let mut lines = vec![first.to_owned()];
                 while let Some(begun) = lines.last().and_then(|last| last.strip_suffix('\\')) {
                     let begun = begun.trim_end().to_owned();
@@ -70,7 +70,7 @@ pub(super) fn expand(text: &str, offset: usize, host: Option<&str>, notes: &mut 
                     lines.push(next);
                 }
                 defined.retain(|known| known.name != name);
-                defined.push(Definition { name: name.to_owned(), lines });
+                defined.push(Variable { name: name.to_owned(), lines });
             } else if line.text.starts_with("~SEQ") || line.text.starts_with("~LST") {
                 match repeated(&line) {
                     Some(lines) => waiting.extend(lines.into_iter().rev()),
@@ -97,8 +97,8 @@ pub(super) fn expand(text: &str, offset: usize, host: Option<&str>, notes: &mut 
     out
 }
 
-fn fixed(name: &str, value: &str) -> Definition {
-    Definition { name: name.to_owned(), lines: vec![value.to_owned()] }
+fn fixed(name: &str, value: &str) -> Variable {
+    Variable { name: name.to_owned(), lines: vec![value.to_owned()] }
 }
 
 /// Strips surrounding whitespace and any comment, which starts with `#` or `!` outside double quotes.
@@ -131,7 +131,7 @@ fn condition(line: &str) -> Option<(&str, &str)> {
     Some((host, rest.trim_start()))
 }
 
-fn definition(line: &str) -> Option<(&str, &str)> {
+fn parse_assignment(line: &str) -> Option<(&str, &str)> {
     let (name, value) = line.strip_prefix('$')?.split_once('=')?;
     let name = name.trim_end();
     (is_name(name)).then_some((name, value.trim_start()))
@@ -144,7 +144,7 @@ fn is_name(text: &str) -> bool {
 
 /// Substitutes the first defined variable in a line and returns the resulting lines, or `None` if there is no such
 /// variable.
-fn replaced(line: &Line, defined: &[Definition]) -> Option<Vec<Line>> {
+fn replaced(line: &Line, defined: &[Variable]) -> Option<Vec<Line>> {
     for (at, _) in line.text.match_indices('$') {
         let rest = &line.text[at + 1..];
         let (name, end) = match rest.strip_prefix('{') {
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_select_lines_and_definitions() {
+    fn conditions_select_lines_and_configs() {
         let text = "@main $IP=1\n@b $IP=2\nsrc $IP\n@b x $IP\n@^b y\n@^main z\n# @c w\n";
         assert_eq!(lines(text), ["3:src 1", "5:y"]);
         assert_eq!(hosts(text), ["main", "b"]);

@@ -1,12 +1,12 @@
 //! Lists every keyword of keepalived.conf(5) and how the importer handles it.
 //!
 //! A test compares this table with the list in `tests/keepalived.keywords`. Keywords that are converted by their
-//! block's reader are marked [`Use::Read`]. All others either get a note from this table or are irrelevant to a cluster
+//! block's reader are marked [`Handling::Read`]. All others either get a note from this table or are irrelevant to a cluster
 //! without a master.
 
 /// How the importer handles a keyword.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Use {
+pub(super) enum Handling {
     /// The reader for the enclosing block converts it or adds a note.
     Read,
     /// onemac has no equivalent. The note explains what happens instead and what to do.
@@ -14,24 +14,25 @@ pub(super) enum Use {
     /// Ignored, because it makes no difference to clients.
     Irrelevant,
 }
-use Use::{Irrelevant, Read, Unsupported};
+use Handling::{Irrelevant, Read, Unsupported};
 
 const EVENTS: &str = "not supported. Use `on_event`, which runs a command for every cluster event";
 const ROLE_HOOKS: &str = "onemac has no hooks for role changes, so this script will not run. If it starts or stops a service, run \
                           that service on every host instead. For alerts, use `on_event`";
-const WATCHED: &str = "not supported, so it will not cause a failover. Add an equivalent test to the service's `check`: \
+const TRACKING_NOTE: &str = "not supported, so it will not cause a failover. Add an equivalent test to the service's `check`: \
                        a command (`type: exec`) such as `pgrep -x NAME`";
 const NETWORK: &str =
     "onemac does not manage other addresses, routes or rules. Add them to every host's network configuration";
-const LEAVES: &str = "not supported: the kernel chooses the source of a health check. Make sure that the real server accepts checks \
+const CHECK_SOURCE_NOTE: &str = "not supported: the kernel chooses the source of a health check. Make sure that the real server accepts checks \
                       from the hosts' own addresses";
 const NO_CHECK: &str = "this type of check is not supported. Use another type, or a script (`type: exec`)";
-pub(super) const ACCEPTS: &str = "onemac accepts traffic to the VIPs. To block it, use the hosts' firewall";
+pub(super) const ACCEPT_MODE_NOTE: &str =
+    "onemac accepts traffic to the VIPs. To block it, use the hosts' firewall";
 const BODY: &str =
     "not supported. A check can test the status code, and require a literal string with `body`";
 
 /// Each row has a block name, the handling, and a space-separated list of keywords.
-const TABLE: &[(&str, Use, &str)] = &[
+const TABLE: &[(&str, Handling, &str)] = &[
     (
         "top",
         Read,
@@ -190,7 +191,7 @@ const TABLE: &[(&str, Use, &str)] = &[
         "group global_tracking sync_group_tracking_weight notify_priority_changes",
     ),
     ("vrrp_sync_group", Read, "track_script track_interface"),
-    ("vrrp_sync_group", Unsupported(WATCHED), "track_file track_process track_bfd"),
+    ("vrrp_sync_group", Unsupported(TRACKING_NOTE), "track_file track_process track_bfd"),
     (
         "vrrp_sync_group",
         Unsupported(ROLE_HOOKS),
@@ -204,7 +205,7 @@ const TABLE: &[(&str, Use, &str)] = &[
     ),
     ("vrrp_instance", Read, "mcast_src_ip unicast_peer nopreempt preempt_delay track_script track_interface"),
     ("vrrp_instance", Read, "virtual_router_id lvs_sync_daemon_interface strict_mode"),
-    ("vrrp_instance", Unsupported(WATCHED), "track_file track_process track_bfd"),
+    ("vrrp_instance", Unsupported(TRACKING_NOTE), "track_file track_process track_bfd"),
     ("vrrp_instance", Unsupported(NETWORK), "virtual_routes virtual_rules vrf"),
     (
         "vrrp_instance",
@@ -212,7 +213,7 @@ const TABLE: &[(&str, Use, &str)] = &[
         "notify notify_master notify_backup notify_fault notify_stop notify_deleted",
     ),
     ("vrrp_instance", Unsupported(EVENTS), "notify_master_rx_lower_pri smtp_alert"),
-    ("vrrp_instance", Unsupported(ACCEPTS), "no_accept"),
+    ("vrrp_instance", Unsupported(ACCEPT_MODE_NOTE), "no_accept"),
     ("vrrp_instance", Irrelevant, "use_vmac use_vmac_addr vmac_xmit_base use_ipvlan unicast_fault_no_peer"),
     (
         "vrrp_instance",
@@ -281,7 +282,7 @@ const TABLE: &[(&str, Use, &str)] = &[
     ("check", Read, "retry delay_before_retry delay_loop"),
     ("check", Irrelevant, "warmup alpha log_all_failures"),
     ("connection", Read, "connect_ip connect_port connect_timeout"),
-    ("connection", Unsupported(LEAVES), "bindto bind_port bind_if fwmark"),
+    ("connection", Unsupported(CHECK_SOURCE_NOTE), "bindto bind_port bind_if fwmark"),
     ("HTTP_GET", Read, "nb_get_retry virtualhost url sni_name"),
     ("HTTP_GET", Irrelevant, "http_protocol fast_recovery enable_sni tls_compliant"),
     ("url", Read, "path status_code virtualhost regex digest"),
@@ -299,7 +300,7 @@ const TABLE: &[(&str, Use, &str)] = &[
 ];
 
 /// Returns how a keyword is handled in these blocks, or `None` if none of them has that keyword.
-pub(super) fn find(blocks: &[&str], keyword: &str) -> Option<Use> {
+pub(super) fn find(blocks: &[&str], keyword: &str) -> Option<Handling> {
     let mut rows = TABLE.iter().filter(|(block, ..)| blocks.contains(block));
     rows.find(|(.., keywords)| keywords.split(' ').any(|known| known == keyword)).map(|(_, use_, _)| *use_)
 }

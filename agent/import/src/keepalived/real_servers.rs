@@ -7,13 +7,13 @@ use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::assemble::{Director, Source};
-use crate::lvs::{Target, Virtual};
+use crate::lvs::{Target, VirtualService};
 use crate::notes::Note;
 
 /// Merges the virtual servers of the other nodes, in their order, into `source`, which has those of the first node.
-pub(super) fn merge(source: &mut Source, others: Vec<Vec<Virtual>>) {
+pub(super) fn merge(source: &mut Source, others: Vec<Vec<VirtualService>>) {
     let nodes = 1 + others.len();
-    let mut copies: HashMap<Target, Vec<(usize, Virtual)>> = HashMap::new();
+    let mut copies: HashMap<Target, Vec<(usize, VirtualService)>> = HashMap::new();
     let mut targets: HashSet<Target> = source.services.iter().map(|service| service.target).collect();
     for service in &source.services {
         copies.entry(service.target).or_insert_with(|| vec![(0, service.clone())]);
@@ -58,7 +58,7 @@ pub(super) fn merge(source: &mut Source, others: Vec<Vec<Virtual>>) {
 }
 
 /// Whether each node lists itself as the only real server.
-fn lists_itself(copies: &[(usize, Virtual)], hosts: &[Director]) -> bool {
+fn lists_itself(copies: &[(usize, VirtualService)], hosts: &[Director]) -> bool {
     let mut seen = HashSet::new();
     copies.iter().all(|(host, service)| {
         let [server] = service.servers[..] else { return false };
@@ -74,7 +74,7 @@ fn lists_itself(copies: &[(usize, Virtual)], hosts: &[Director]) -> bool {
 
 /// Returns a note if there is only one real server, because a single file does not show whether the other nodes list
 /// the same server or themselves.
-fn needs_other_files(service: &Virtual, hosts: &[Director]) -> Option<Note> {
+fn needs_other_files(service: &VirtualService, hosts: &[Director]) -> Option<Note> {
     let [server] = service.servers[..] else { return None };
     let address = server.address;
     let doubt = if address.is_loopback() {
@@ -93,8 +93,8 @@ fn needs_other_files(service: &Virtual, hosts: &[Director]) -> Option<Note> {
 
 /// Normalises a service for comparison by removing what may differ between equivalent files: line numbers, names and
 /// the order of real servers.
-fn comparable(service: &Virtual, is_master_only: bool) -> Virtual {
-    let mut service = Virtual { line: 0, name: None, is_master_only, ..service.clone() };
+fn comparable(service: &VirtualService, is_master_only: bool) -> VirtualService {
+    let mut service = VirtualService { line: 0, name: None, is_master_only, ..service.clone() };
     for server in &mut service.servers {
         server.line = 0;
         if is_master_only {

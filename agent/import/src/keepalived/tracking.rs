@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use onemac_config::{Check, CheckKind};
 
-use super::command::{for_shell, reversed};
+use super::command::{negate, shell_join};
 use super::syntax::Statement;
 use super::vrrp::members;
-use super::{Reader, behind, number};
+use super::{Reader, number, word_after};
 use crate::assemble::Source;
 use crate::notes::Note;
 
@@ -108,12 +108,15 @@ impl Reader<'_> {
     fn script(&mut self, entry: &Statement) -> Option<Tracker> {
         let name = entry.keyword();
         let Some(script) = self.scripts.get(name).copied() else {
-            self.lost(entry, format_args!("the vrrp_script `{name}` is not defined in this file"));
+            self.report_unsupported(
+                entry,
+                format_args!("the vrrp_script `{name}` is not defined in this file"),
+            );
             return None;
         };
         if let Some(more) = entry.value().filter(|word| *word != "weight") {
             let what = "keepalived reads only one script per line. Move it to a line of its own";
-            self.lost(entry, format_args!("`{more}` is ignored: {what}"));
+            self.report_unsupported(entry, format_args!("`{more}` is ignored: {what}"));
         }
         self.review(&["vrrp_script"], script);
         let path = script.get("script");
@@ -126,7 +129,7 @@ impl Reader<'_> {
 
     /// Applies `weight N [reverse]` from the entry, or else from the script's own `weight` line.
     fn weighted(&mut self, mut tracker: Tracker, entry: &Statement, default: Option<&Statement>) -> Tracker {
-        let weight = behind(entry, "weight").or_else(|| default?.value()).and_then(|text| {
+        let weight = word_after(entry, "weight").or_else(|| default?.value()).and_then(|text| {
             let weight = text.parse::<i16>().ok().filter(|weight| (-254..=254).contains(weight));
             self.read(
                 entry,
@@ -136,7 +139,7 @@ impl Reader<'_> {
         let weight = weight.unwrap_or(0);
         let is_reversed = entry.word(3).or_else(|| default?.word(2)) == Some("reverse");
         if is_reversed {
-            tracker.command = reversed(&tracker.command);
+            tracker.command = negate(&tracker.command);
             if let Kind::Script { timing, .. } = &mut tracker.kind {
                 (timing.fall, timing.rise) = (timing.rise, timing.fall);
             }
@@ -165,7 +168,7 @@ impl Reader<'_> {
             self.read(statement, number::<u8>(statement.value(), keyword)).map(|count| count.clamp(1, 100))
         };
         let (fall, rise) = (count("fall").unwrap_or(1), count("rise").unwrap_or(1));
-        self.ask_for_interval(script, interval, timeout);
+        self.note_stretched_interval(script, interval, timeout);
         let time = |seconds: f64| Duration::from_millis((seconds * 1000.0).round() as u64);
         Timing { interval: time(interval.max(timeout)), timeout: time(timeout), fall, rise }
     }
@@ -208,7 +211,7 @@ pub(super) fn check(trackers: &[Tracker], source: &mut Source) -> Option<Check> 
                 "`check`: script {name} shares one check with other scripts, which uses the highest `interval`, `fall` and \
                  `rise` among them. Lower these to detect failures as quickly as before"
             );
-            source.ask_once(Note::new(tracker.line, what));
+            source.add_placeholder_once(Note::new(tracker.line, what));
         }
         // The scripts run one after the other, so their timeouts add up.
         all.interval = all.interval.max(timing.interval);
@@ -226,13 +229,13 @@ pub(super) fn check(trackers: &[Tracker], source: &mut Source) -> Option<Check> 
             link.name,
             delay.as_secs_f64()
         );
-        source.ask_once(Note::new(link.line, what));
+        source.add_placeholder_once(Note::new(link.line, what));
     }
     let command = match trackers {
         [] => return None,
         [only] => only.command.clone(),
         several => {
-            let parts: Vec<String> = several.iter().map(|tracker| for_shell(&tracker.command)).collect();
+            let parts: Vec<String> = several.iter().map(|tracker| shell_join(&tracker.command)).collect();
             vec!["/bin/sh".into(), "-c".into(), parts.join(" && ")]
         }
     };

@@ -9,8 +9,10 @@ use onemac_config::{Flag, Method, Protocol, Scheduler, Tunnel};
 
 use super::addresses::addresses;
 use super::syntax::Statement;
-use super::{Reader, behind, check, is_off, number};
-use crate::lvs::{CHECKSUMS, RealServer, Target, Virtual, flag, netmask, scheduler, tunnel};
+use super::{Reader, check, is_off, number, word_after};
+use crate::lvs::{
+    RealServer, TUNNEL_CHECKSUM_NOTE, Target, VirtualService, flag, netmask, scheduler, tunnel,
+};
 use crate::notes::Note;
 
 /// The default persistence timeout (`IPVS_SVC_PERSISTENT_TIMEOUT`).
@@ -21,12 +23,16 @@ impl Reader<'_> {
         let protocol = match block.get("protocol").and_then(Statement::value) {
             Some(text) if text.eq_ignore_ascii_case("SCTP") => {
                 let what = format!("virtual server {}", block.words[1..].join(" "));
-                return self.lost(block, format_args!("{what} is skipped: SCTP is not supported"));
+                return self
+                    .report_unsupported(block, format_args!("{what} is skipped: SCTP is not supported"));
             }
             Some(text) if text.eq_ignore_ascii_case("TCP") => Some(Protocol::Tcp),
             Some(text) if text.eq_ignore_ascii_case("UDP") => Some(Protocol::Udp),
             Some(text) => {
-                self.lost(block, format_args!("`protocol {text}`: expected TCP or UDP; UDP is used instead"));
+                self.report_unsupported(
+                    block,
+                    format_args!("`protocol {text}`: expected TCP or UDP; UDP is used instead"),
+                );
                 None
             }
             None => None,
@@ -56,14 +62,14 @@ impl Reader<'_> {
             Target::Address { port, .. } if *port != 0 => Some(*port),
             _ => None,
         });
-        (service.check, service.checks) = check::of_servers(checks, own);
+        (service.check, service.checks) = check::consolidate(checks, own);
         for target in targets {
             let persistence = match target {
                 // The kernel only accepts a service for all ports if it is persistent.
                 Target::Address { port: 0, .. } => service.persistence.or(Some(PERSISTENCE)),
                 _ => service.persistence,
             };
-            let mut service = Virtual { target, persistence, ..service.clone() };
+            let mut service = VirtualService { target, persistence, ..service.clone() };
             // As in keepalived, one-packet scheduling does not apply to TCP.
             let is_tcp = matches!(target, Target::Address { protocol: Protocol::Tcp, .. });
             service.flags.retain(|flag| *flag != Flag::Ops || !is_tcp);
@@ -84,8 +90,8 @@ impl Reader<'_> {
     }
 
     /// Reads the settings of a virtual server, except for its target and real servers.
-    fn settings(&mut self, block: &Statement) -> Virtual {
-        let mut service = Virtual::new(block.line, Target::Mark { mark: 0, ipv6: false });
+    fn settings(&mut self, block: &Statement) -> VirtualService {
+        let mut service = VirtualService::new(block.line, Target::Mark { mark: 0, ipv6: false });
         if block.value() == Some("group") {
             service.name = block.word(2).map(str::to_owned);
         }
@@ -138,7 +144,7 @@ impl Reader<'_> {
             && block.get("lb_kind").or_else(|| block.get("lvs_method")).and_then(Statement::value)
                 != statement.value()
         {
-            self.lost(
+            self.report_unsupported(
                 statement,
                 format_args!(
                     "the sorry server {sorry} will use the same forwarding method as the real servers"
@@ -157,10 +163,10 @@ impl Reader<'_> {
             None => (Method::Nat, Tunnel::Ipip),
             Some(statement) => {
                 if statement.words.iter().any(|word| word == "csum" || word == "remcsum") {
-                    self.lost(&statement, CHECKSUMS);
+                    self.report_unsupported(&statement, TUNNEL_CHECKSUM_NOTE);
                 }
-                let method = self.read(&statement, method_of(statement.value().unwrap_or_default()));
-                let tunnel = self.read(&statement, tunnel_of(&statement));
+                let method = self.read(&statement, parse_method(statement.value().unwrap_or_default()));
+                let tunnel = self.read(&statement, parse_tunnel(&statement));
                 (method.unwrap_or(Method::Nat), tunnel.unwrap_or_default())
             }
         };
@@ -194,7 +200,10 @@ impl Reader<'_> {
         }
         let name = block.word(2).unwrap_or_default();
         let Some(group) = self.groups.get(name).copied() else {
-            self.lost(block, format_args!("the virtual_server_group `{name}` is not defined in this file"));
+            self.report_unsupported(
+                block,
+                format_args!("the virtual_server_group `{name}` is not defined in this file"),
+            );
             return Vec::new();
         };
         let mut targets = Vec::new();
@@ -212,7 +221,7 @@ fn ignored(flag: &str, scheduler: &str) -> String {
     format!("`{flag}`: keepalived ignores this flag unless it comes after `lb_algo {scheduler}`")
 }
 
-fn method_of(text: &str) -> Result<Method, String> {
+fn parse_method(text: &str) -> Result<Method, String> {
     match text.to_ascii_uppercase().as_str() {
         "NAT" => Ok(Method::Nat),
         "DR" => Ok(Method::Direct),
@@ -222,9 +231,9 @@ fn method_of(text: &str) -> Result<Method, String> {
 }
 
 /// Parses tunnel options such as `TUN type gue port 6080`.
-fn tunnel_of(statement: &Statement) -> Result<Tunnel, String> {
-    match behind(statement, "type") {
-        Some(kind) => tunnel(kind, behind(statement, "port")),
+fn parse_tunnel(statement: &Statement) -> Result<Tunnel, String> {
+    match word_after(statement, "type") {
+        Some(kind) => tunnel(kind, word_after(statement, "port")),
         None => Ok(Tunnel::Ipip),
     }
 }

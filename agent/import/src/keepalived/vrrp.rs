@@ -5,10 +5,10 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::keywords::ACCEPTS;
+use super::keywords::ACCEPT_MODE_NOTE;
 use super::syntax::Statement;
 use super::tracking::Tracker;
-use super::{Reader, behind, is_off, number};
+use super::{Reader, is_off, number, word_after};
 
 const DEFAULT_PRIORITY: u8 = 100;
 /// Priority of the node that owns the address, which always preempts and ignores weights.
@@ -77,7 +77,7 @@ impl Reader<'_> {
         if let Some(statement) = block.get("lvs_sync_daemon_interface") {
             let id = block.get("virtual_router_id").and_then(Statement::value);
             let done =
-                self.source.general.synchronise(statement.line, statement.value().unwrap_or_default(), id);
+                self.source.general.enable_sync(statement.line, statement.value().unwrap_or_default(), id);
             self.read(statement, done);
         }
         let mut settings = block.block.iter().chain(group.into_iter().flat_map(|group| &group.block));
@@ -109,7 +109,7 @@ impl Reader<'_> {
         instance
             .get("interface")
             .and_then(Statement::value)
-            .map(unlabelled)
+            .map(strip_label)
             .or_else(|| self.interface.clone())
     }
 
@@ -138,10 +138,10 @@ impl Reader<'_> {
         });
         let is_broadcast = |length: &u8| matches!(address, IpAddr::V4(v4) if *length < 31 && v4.to_bits().trailing_ones() >= u32::from(32 - length));
         if length.as_ref().is_some_and(is_broadcast) {
-            self.lost(entry, format_args!("`{text}` is the broadcast address of its subnet, so it is imported without the prefix length"));
+            self.report_unsupported(entry, format_args!("`{text}` is the broadcast address of its subnet, so it is imported without the prefix length"));
         }
         let length = length.filter(|length| !is_broadcast(length));
-        let interface = behind(entry, "dev").map(unlabelled);
+        let interface = word_after(entry, "dev").map(strip_label);
         let is_virtual = interface.as_deref().is_some_and(|name| !receives_traffic(name));
         let has_route = !is_virtual && !entry.words.iter().any(|word| word == "noprefixroute");
         Some(Vip {
@@ -174,7 +174,7 @@ impl Reader<'_> {
                     "keepalived ignores `{keyword}` with `state MASTER` or priority 255, so it was not imported. If you \
                      want it to take effect, {fix} in the service"
                 );
-                self.ask_once(crate::Note::new(statement.line, what));
+                self.add_placeholder_once(crate::Note::new(statement.line, what));
             }
             return (true, None);
         }
@@ -192,9 +192,11 @@ impl Reader<'_> {
         let accepts = is_owner || can_accept && block.get("accept").is_some();
         // `no_accept` has a note of its own.
         if is_strict && self.has_firewall_rules && !accepts && block.get("no_accept").is_none() {
-            self.lost(
+            self.report_unsupported(
                 block,
-                format_args!("in strict mode, keepalived drops packets to this instance's VIPs: {ACCEPTS}"),
+                format_args!(
+                    "in strict mode, keepalived drops packets to this instance's VIPs: {ACCEPT_MODE_NOTE}"
+                ),
             );
         }
         is_strict
@@ -214,7 +216,7 @@ impl Reader<'_> {
             let is_address = word.split('/').next().is_some_and(|text| text.parse::<IpAddr>().is_ok());
             if is_address && !["brd", "broadcast", "peer"].contains(&before.as_str()) {
                 let what = "keepalived reads only one address per line. Move it to a line of its own";
-                self.lost(entry, format_args!("`{word}` is ignored: {what}"));
+                self.report_unsupported(entry, format_args!("`{word}` is ignored: {what}"));
             }
         }
     }
@@ -232,6 +234,6 @@ fn receives_traffic(interface: &str) -> bool {
 }
 
 /// Strips the label from an interface name, so that `eth0:1` becomes `eth0`.
-fn unlabelled(name: &str) -> String {
+fn strip_label(name: &str) -> String {
     name.split(':').next().unwrap_or_default().to_owned()
 }

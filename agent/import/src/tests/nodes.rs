@@ -4,7 +4,7 @@ use super::*;
 
 const VIP: &str = "192.0.2.80";
 
-fn import(texts: &[String], options: Options<'_>) -> (Definition, Imported) {
+fn import(texts: &[String], options: Options<'_>) -> (ClusterConfig, Imported) {
     let names = ["a", "b", "c"].map(Some);
     let files: Vec<ConfigFile<'_>> =
         names.into_iter().zip(texts).map(|(name, text)| ConfigFile { name, text }).collect();
@@ -13,9 +13,9 @@ fn import(texts: &[String], options: Options<'_>) -> (Definition, Imported) {
 }
 
 /// Returns the imported config and the notes that make the import exit with status 1.
-fn cluster(texts: &[String]) -> (Definition, String) {
-    let (definition, Imported { lost, unknown, .. }) = import(texts, Options::default());
-    (definition, lost.iter().chain(&unknown).map(|note| note.at("f")).collect::<Vec<_>>().join("\n"))
+fn cluster(texts: &[String]) -> (ClusterConfig, String) {
+    let (config, Imported { lost, unknown, .. }) = import(texts, Options::default());
+    (config, lost.iter().chain(&unknown).map(|note| note.at("f")).collect::<Vec<_>>().join("\n"))
 }
 
 fn pair(settings: [&str; 2]) -> [String; 2] {
@@ -23,9 +23,9 @@ fn pair(settings: [&str; 2]) -> [String; 2] {
 }
 
 /// The hosts of the first service, most preferred first.
-fn order(definition: &Definition) -> String {
-    let names: Vec<&str> = match &definition.services[0].hosts[..] {
-        [] => definition.hosts.iter().map(|host| host.name.as_str()).collect(),
+fn order(config: &ClusterConfig) -> String {
+    let names: Vec<&str> = match &config.services[0].hosts[..] {
+        [] => config.hosts.iter().map(|host| host.name.as_str()).collect(),
         own => own.iter().map(|host| host.name.as_str()).collect(),
     };
     names.join(" ")
@@ -43,8 +43,8 @@ fn priorities_decide_order_and_preemption() {
         (["", "state MASTER\npriority 100"], "b a", false),
         (["unicast_src_ip 192.0.2.11", "unicast_src_ip 192.0.2.12"], "b a", false),
     ] {
-        let (definition, notes) = cluster(&pair(settings));
-        let found = (order(&definition), definition.services[0].preempt, notes);
+        let (config, notes) = cluster(&pair(settings));
+        let found = (order(&config), config.services[0].preempt, notes);
         assert_eq!(found, (expected.into(), preempt, String::new()), "{settings:?}");
     }
 }
@@ -73,8 +73,8 @@ fn shared_file_is_read_for_each_host() {
         ("priority 100\n@x priority 90", "director2 x"),
         ("@^x priority 90\n@x priority 95", "x director2"),
     ] {
-        let (definition, notes) = cluster(&[instance("one", settings, VIP)]);
-        assert_eq!((order(&definition).as_str(), notes.as_str()), (expected, ""), "{settings}");
+        let (config, notes) = cluster(&[instance("one", settings, VIP)]);
+        assert_eq!((order(&config).as_str(), notes.as_str()), (expected, ""), "{settings}");
     }
     let shared = "@x priority 110\n@y priority 140";
     assert_eq!(order(&cluster(&pair([shared, shared])).0), "y x");
@@ -99,16 +99,16 @@ fn single_file_suffices_only_for_master_of_a_pair() {
 fn missing_third_file_is_reported() {
     let node =
         |own, peer| format!("unicast_src_ip 192.0.2.{own}\nunicast_peer {{\n192.0.2.{peer}\n192.0.2.13\n}}");
-    let (definition, notes) = cluster(&pair([&node(11, 12), &node(12, 11)]));
-    assert!(definition.hosts.len() == 3 && notes.contains("more nodes than there are files"), "{notes}");
+    let (config, notes) = cluster(&pair([&node(11, 12), &node(12, 11)]));
+    assert!(config.hosts.len() == 3 && notes.contains("more nodes than there are files"), "{notes}");
 }
 
 #[test]
 fn hosts_get_their_own_address_and_interface() {
     let [a, b] = pair(["unicast_peer {\n192.0.2.22\n}", "unicast_peer {\n192.0.2.21\n}"]);
-    let (definition, notes) = cluster(&[a, b.replace("eth0", "ens3")]);
+    let (config, notes) = cluster(&[a, b.replace("eth0", "ens3")]);
     let hosts: Vec<String> =
-        definition.hosts.iter().map(|it| format!("{} {}", it.gossip.ip(), it.interface)).collect();
+        config.hosts.iter().map(|it| format!("{} {}", it.gossip.ip(), it.interface)).collect();
     assert_eq!((hosts.join(", ").as_str(), notes.as_str()), ("192.0.2.21 eth0, 192.0.2.22 ens3", ""));
 }
 
@@ -124,9 +124,9 @@ fn weights_are_compared_with_the_priority_gap() {
         let script = format!("vrrp_script s {{\nscript /bin/true\nweight {weight}\n}}\n");
         let texts = ["priority 150", backup]
             .map(|own| script.clone() + &instance("one", &format!("{own}\ntrack_script {{\ns\n}}"), VIP));
-        let (definition, notes) = cluster(&texts);
+        let (config, notes) = cluster(&texts);
         assert!(notes.contains(note) && notes.is_empty() == note.is_empty(), "{weight}: {notes}");
-        assert!(definition.services[0].cut_connections);
+        assert!(config.services[0].cut_connections);
     }
 }
 
@@ -175,16 +175,15 @@ fn self_as_real_server_becomes_active_standby() {
             director(sources[0], servers[0], ""),
             director(&format!("priority 120\n{}", sources[1]), servers[1], ""),
         ];
-        let (definition, notes) = cluster(&texts);
-        assert_eq!((order(&definition).as_str(), notes.as_str()), ("b a", ""));
-        assert!(definition.services.iter().all(|it| it.mode == Mode::Single && it.backends.is_none()));
+        let (config, notes) = cluster(&texts);
+        assert_eq!((order(&config).as_str(), notes.as_str()), ("b a", ""));
+        assert!(config.services.iter().all(|it| it.mode == Mode::Single && it.backends.is_none()));
     }
-    let (definition, notes) =
-        cluster(&["10.0.0.1", "10.0.0.2"].map(|own| director("", own, "TCP_CHECK {\n}")));
-    assert!(definition.services[0].check.is_some() && notes.contains("onemac fails over"), "{notes}");
+    let (config, notes) = cluster(&["10.0.0.1", "10.0.0.2"].map(|own| director("", own, "TCP_CHECK {\n}")));
+    assert!(config.services[0].check.is_some() && notes.contains("onemac fails over"), "{notes}");
     // One server that both nodes forward to is a different setup.
-    let (definition, notes) = cluster(&["10.0.0.9"; 2].map(|server| director("", server, "")));
-    assert_eq!((backends(&definition.services[0]).servers.len(), notes.as_str()), (1, ""));
+    let (config, notes) = cluster(&["10.0.0.9"; 2].map(|server| director("", server, "")));
+    assert_eq!((backends(&config.services[0]).servers.len(), notes.as_str()), (1, ""));
 }
 
 #[test]
@@ -209,12 +208,11 @@ fn possible_gateway_requires_router_option() {
         ("VI_LAN", "", VIP),
     ] {
         let texts = [instance(name, &format!("state MASTER\n{settings}"), vip)];
-        let (definition, notes) = cluster(&texts);
-        assert!(!definition.router && notes.contains("--router"), "{texts:?}: {notes}");
+        let (config, notes) = cluster(&texts);
+        assert!(!config.router && notes.contains("--router"), "{texts:?}: {notes}");
         for router in [true, false] {
-            let (definition, imported) =
-                import(&texts, Options { router: Some(router), ..Options::default() });
-            assert_eq!((definition.router, imported.lost, imported.unknown), (router, vec![], vec![]));
+            let (config, imported) = import(&texts, Options { router: Some(router), ..Options::default() });
+            assert_eq!((config.router, imported.lost, imported.unknown), (router, vec![], vec![]));
         }
     }
 }

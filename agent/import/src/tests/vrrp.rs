@@ -13,9 +13,9 @@ fn merges_dual_stack_instances_with_their_script() {
         .to_owned()
         + &instance("four", &peers("192.0.2.1"), "192.0.2.80/24")
         + &instance("six", &peers("2001:db8::1"), "2001:db8::80");
-    let (definition, told) = read(keepalived, &text);
-    assert_eq!((definition.hosts.len(), definition.vips.len(), told.as_str()), (3, 2, ""));
-    let [service, rest] = &definition.services[..] else { panic!("{:?}", definition.services) };
+    let (config, told) = read(keepalived, &text);
+    assert_eq!((config.hosts.len(), config.vips.len(), told.as_str()), (3, 2, ""));
+    let [service, rest] = &config.services[..] else { panic!("{:?}", config.services) };
     assert_eq!(rest.follows.as_deref(), Some("four"));
     assert_eq!((service.mode, service.preempt), (Mode::Single, true));
     let check = service.check.as_ref().unwrap();
@@ -28,8 +28,8 @@ fn combining_scripts_keeps_the_check_interval() {
     let script =
         |name: &str| format!("vrrp_script {name} {{\nscript /bin/{name}\ninterval 30\nuser bob\n}}\n");
     let text = script("a") + &script("b") + &instance("i", "track_script {\na\nb\n}", "192.0.2.1");
-    let (definition, told) = read(keepalived, &text);
-    let check = definition.services[0].check.as_ref().unwrap();
+    let (config, told) = read(keepalived, &text);
+    let check = config.services[0].check.as_ref().unwrap();
     assert_eq!((check.interval.as_secs(), check.timeout.as_secs(), told.as_str()), (30, 30, ""));
 }
 
@@ -37,15 +37,15 @@ fn combining_scripts_keeps_the_check_interval() {
 fn crossed_priorities_give_each_vip_a_preferred_host() {
     let text = instance("north", "priority 150\npreempt_delay 60", "192.0.2.10")
         + &instance("south", "state BACKUP", "192.0.2.20");
-    let (definition, told) = read(keepalived, &text);
+    let (config, told) = read(keepalived, &text);
     let order = |name: &str| {
-        let service = definition.service(name).unwrap();
+        let service = config.service(name).unwrap();
         let hosts: Vec<&str> = service.hosts.iter().map(|host| host.name.as_str()).collect();
         (service.vips[0].to_string(), hosts.join(" "), service.preempt)
     };
     // A host list in the config's own order is normalised to an empty list.
     assert_eq!(order("north"), ("192.0.2.10".into(), String::new(), true));
-    assert_eq!(definition.service("north").unwrap().preempt_delay.unwrap().as_secs(), 60);
+    assert_eq!(config.service("north").unwrap().preempt_delay.unwrap().as_secs(), 60);
     assert_eq!(order("south"), ("192.0.2.20".into(), "director2 director1".into(), true));
     assert_eq!(told, "");
 }
@@ -60,22 +60,22 @@ fn unweighted_script_sets_all_failed_silent() {
     ] {
         let script = format!("vrrp_script s {{\nscript /bin/true\n{weight}\n}}\n");
         let text = script + &instance("one", &format!("track_script {{\ns {own}\n}}"), "192.0.2.1");
-        let (definition, told) = read(keepalived, &text);
-        let service = &definition.services[0];
+        let (config, told) = read(keepalived, &text);
+        let service = &config.services[0];
 
         assert_eq!((service.all_failed, service.check.is_some(), told.as_str()), (all_failed, true, ""));
-        assert_eq!(definition.service("default").unwrap().follows.as_deref(), Some("one"));
+        assert_eq!(config.service("default").unwrap().follows.as_deref(), Some("one"));
     }
     let text = "vrrp_script s {\nscript /bin/true\n}\n".to_owned()
         + &instance("one", "preempt_delay 5\ntrack_script {\ns\n}", "192.0.2.1");
-    let (definition, told) = read(keepalived, &text);
-    assert!(definition.services[0].preempt_delay.is_some(), "{:?}", definition.services);
+    let (config, told) = read(keepalived, &text);
+    assert!(config.services[0].preempt_delay.is_some(), "{:?}", config.services);
     assert!(told.lines().count() == 1 && told.contains("one onemac host keeps serving"), "{told}");
     let script =
         |name: &str, weight: &str| format!("vrrp_script {name} {{\nscript /bin/true\n{weight}\n}}\n");
     let both = instance("one", "track_script {\na\nb\n}", "192.0.2.1");
-    let (definition, told) = read(keepalived, &(script("a", "") + &script("b", "weight 2") + &both));
-    assert_eq!(definition.services[0].all_failed, AllFailed::Serve);
+    let (config, told) = read(keepalived, &(script("a", "") + &script("b", "weight 2") + &both));
+    assert_eq!(config.services[0].all_failed, AllFailed::Serve);
     assert!(told.lines().count() == 1 && told.contains("one onemac host keeps serving"), "{told}");
 }
 
@@ -104,11 +104,11 @@ fn vips_without_virtual_server_are_active_standby() {
     let script = "vrrp_script s {\nscript /bin/true\nuser bob\nweight 2\n}\n";
     let tracked = "state MASTER\npriority 110\ntrack_script {\ns\n}";
     let all = script.to_owned() + &instance("one", tracked, "192.0.2.1") + &virtual_server("", "");
-    let (definition, told) = read(keepalived, &all);
-    assert_eq!(definition.services.len(), 1);
+    let (config, told) = read(keepalived, &all);
+    assert_eq!(config.services.len(), 1);
     assert!(told.lines().count() == 1 && told.starts_with("f:6: `track_script`"), "{told}");
-    let (definition, told) = read(keepalived, &all.replace("192.0.2.1\n}\n}", "192.0.2.1\n192.0.2.2\n}\n}"));
-    let rest = definition.service("one").unwrap();
+    let (config, told) = read(keepalived, &all.replace("192.0.2.1\n}\n}", "192.0.2.1\n192.0.2.2\n}\n}"));
+    let rest = config.service("one").unwrap();
     assert_eq!((rest.mode, rest.check.is_some()), (Mode::Single, true));
     assert!(told.lines().count() == 1 && told.contains("does not apply to the service http"), "{told}");
 }
@@ -118,17 +118,17 @@ fn sync_group_across_interfaces_becomes_router() {
     let inner = instance("in", "", "10.0.0.1/24").replace("eth0", "eth1");
     let both = instance("out", "", "192.0.2.1") + &inner;
     let group = "vrrp_sync_group both {\ngroup {\nout\nin\n}\n}\n";
-    let (definition, told) = read(keepalived, &(both.clone() + group));
-    assert_eq!(definition.vips, ["10.0.0.1".parse::<std::net::IpAddr>().unwrap()]);
-    assert!(definition.router && definition.hosts[0].interface == "eth1");
+    let (config, told) = read(keepalived, &(both.clone() + group));
+    assert_eq!(config.vips, ["10.0.0.1".parse::<std::net::IpAddr>().unwrap()]);
+    assert!(config.router && config.hosts[0].interface == "eth1");
     assert!(told.contains("192.0.2.1 on eth0") && told.contains("masquerade"), "{told}");
     let asked = keepalived(&(both.clone() + group)).unwrap().placeholders;
     assert!(asked.iter().any(|note| note.what.contains("remove `router`")), "{asked:?}");
-    let (definition, _) = read(keepalived, &both);
-    assert!(!definition.router);
+    let (config, _) = read(keepalived, &both);
+    assert!(!config.router);
 }
 
-fn on_interface(text: &str, interface: &str) -> Result<Imported, crate::Faults> {
+fn on_interface(text: &str, interface: &str) -> Result<Imported, crate::ImportErrors> {
     keepalived_cluster(
         &[ConfigFile { name: None, text }],
         Options { interface: Some(interface), router: None },
@@ -155,8 +155,8 @@ fn each_interface_gets_its_own_config() {
 #[test]
 fn skips_link_local_vip_and_keeps_the_rest() {
     let six = instance("six", "priority 50", "fe80::1\n2001:db8::1");
-    let (definition, told) = read(keepalived, &(instance("four", "state MASTER", "192.0.2.1") + &six));
-    assert_eq!(definition.service("six").unwrap().vips, ["2001:db8::1".parse::<std::net::IpAddr>().unwrap()]);
+    let (config, told) = read(keepalived, &(instance("four", "state MASTER", "192.0.2.1") + &six));
+    assert_eq!(config.service("six").unwrap().vips, ["2001:db8::1".parse::<std::net::IpAddr>().unwrap()]);
     assert!(
         told.lines().count() == 1 && told.contains("fe80::1 is skipped: it is a link-local address"),
         "{told}"
@@ -167,11 +167,11 @@ fn skips_link_local_vip_and_keeps_the_rest() {
 fn tracked_interfaces_become_a_check() {
     let text = instance("one", "track_interface {\neth0\neth1 weight -20\n}\n", "192.0.2.1");
     let group = "vrrp_sync_group g {\ngroup {\none\n}\ntrack_interface {\neth2\n}\n}\n";
-    let (definition, told) = read(keepalived, &(text + group));
-    let command = command(&definition.services[0]);
+    let (config, told) = read(keepalived, &(text + group));
+    let command = command(&config.services[0]);
     assert_eq!(["eth0", "eth1", "eth2"].map(|name| command.contains(name)), [false, true, true], "{command}");
     // In a sync group keepalived drops the weight of an interface.
-    assert_eq!((definition.services[0].all_failed, told.as_str()), (AllFailed::Silent, ""));
+    assert_eq!((config.services[0].all_failed, told.as_str()), (AllFailed::Silent, ""));
 }
 
 #[test]
@@ -179,16 +179,16 @@ fn virtual_interfaces_are_not_used_as_service_interface() {
     for (device, arriving) in [("lo", "eth0"), ("tunl0", "eth0"), ("dummy1", "eth0"), ("eth1", "eth1")] {
         let tracked = format!("track_interface {{\n{arriving}\n}}");
         let text = instance("one", &tracked, &format!("192.0.2.1 dev {device}"));
-        let (definition, told) = read(keepalived, &text);
-        assert_eq!((definition.hosts[0].interface.as_str(), told.as_str()), (arriving, ""), "{device}");
+        let (config, told) = read(keepalived, &text);
+        assert_eq!((config.hosts[0].interface.as_str(), told.as_str()), (arriving, ""), "{device}");
     }
 }
 
 #[test]
 fn reports_and_skips_vip_on_another_interface() {
     let other = instance("in", "", "10.0.0.1/24").replace("eth0", "eth1");
-    let (definition, told) = read(keepalived, &(instance("out", "", "192.0.2.1") + &other));
-    assert_eq!(definition.vips.len(), 1);
+    let (config, told) = read(keepalived, &(instance("out", "", "192.0.2.1") + &other));
+    assert_eq!(config.vips.len(), 1);
     assert!(told.contains("f:12: 10.0.0.1 is on the interface eth1"), "{told}");
 }
 
@@ -205,7 +205,7 @@ fn command(service: &Service) -> String {
     command.join(" ")
 }
 
-fn asked(text: &str) -> String {
+fn review_notes(text: &str) -> String {
     keepalived(text).unwrap().placeholders.iter().map(|note| note.at("f")).collect::<Vec<_>>().join("\n")
 }
 
@@ -216,8 +216,8 @@ fn reverse_inverts_script_result() {
         ("weight 0 reverse", "s", "/bin/sh -c ! /bin/busy"),
         ("weight 5 reverse", "s weight 5 noreverse", "/bin/busy"),
     ] {
-        let (definition, told) = read(keepalived, &tracking(&format!("script /bin/busy\n{weight}"), entry));
-        assert_eq!((command(&definition.services[0]).as_str(), told.as_str()), (expected, ""));
+        let (config, told) = read(keepalived, &tracking(&format!("script /bin/busy\n{weight}"), entry));
+        assert_eq!((command(&config.services[0]).as_str(), told.as_str()), (expected, ""));
     }
 }
 
@@ -233,12 +233,8 @@ fn scripts_with_shell_syntax_run_in_bash() {
         ("/bin/probe -f {{.Up}}", false),
     ] {
         let text = tracking(&format!("script \"{script}\""), "s");
-        let (definition, told) = read(keepalived, &text);
-        assert_eq!(
-            command(&definition.services[0]) == format!("/bin/bash -c {script}"),
-            by_shell,
-            "{script}"
-        );
+        let (config, told) = read(keepalived, &text);
+        assert_eq!(command(&config.services[0]) == format!("/bin/bash -c {script}"), by_shell, "{script}");
         assert_eq!(
             (told.contains("uses shell syntax"), told.lines().count()),
             (by_shell, by_shell.into()),
@@ -298,7 +294,7 @@ fn flags_behaviour_differences_for_review() {
             "192.0.2.1 is not in any `virtual_ipaddress`",
         ),
     ] {
-        assert!(asked(&text).contains(part), "{text}{}", asked(&text));
+        assert!(review_notes(&text).contains(part), "{text}{}", review_notes(&text));
     }
     assert!(read(keepalived, &with("weight -9", "nopreempt")).1.contains("a lower priority moves nothing"));
 }
@@ -316,28 +312,28 @@ fn sync_group_vips_fail_over_together() {
         + &instance("two", "", "192.0.2.2")
         + &tracking("script /bin/a", "s")
         + &instance("three", "state MASTER", "192.0.2.3");
-    let (definition, told) = read(keepalived, &text);
-    let group = definition.service("two").unwrap();
+    let (config, told) = read(keepalived, &text);
+    let group = config.service("two").unwrap();
     assert_eq!((group.vips.len(), command(group).as_str(), told.as_str()), (2, "/bin/a", ""));
-    assert_eq!(definition.service("three").unwrap().check, None);
+    assert_eq!(config.service("three").unwrap().check, None);
 }
 
 #[test]
 fn tracked_script_becomes_director_check() {
     let checked = virtual_server("", "TCP_CHECK {\n}");
-    let (definition, told) = read(keepalived, &(tracking("script /bin/a", "s") + &checked));
-    assert_eq!((command(&definition.services[0]).as_str(), told.as_str()), ("/bin/a", ""));
+    let (config, told) = read(keepalived, &(tracking("script /bin/a", "s") + &checked));
+    assert_eq!((command(&config.services[0]).as_str(), told.as_str()), ("/bin/a", ""));
     // With `all_failed: silent`, a script that only lowered the priority would silence the service.
-    let (definition, told) = read(keepalived, &(tracking("script /bin/a", "s weight -5") + &checked));
-    assert!(definition.services[0].check.is_none() && told.contains("`all_failed`"), "{told}");
+    let (config, told) = read(keepalived, &(tracking("script /bin/a", "s weight -5") + &checked));
+    assert!(config.services[0].check.is_none() && told.contains("`all_failed`"), "{told}");
 }
 
 #[test]
 fn duplicate_vip_does_not_drop_a_service() {
     let text = instance("one", "state MASTER", "192.0.2.1\n192.0.2.1")
         + &instance("two", "", "192.0.2.1\n192.0.2.2");
-    let (definition, told) = read(keepalived, &text);
-    assert_eq!(["one", "two"].map(|name| definition.service(name).unwrap().vips.len()), [1, 1]);
+    let (config, told) = read(keepalived, &text);
+    assert_eq!(["one", "two"].map(|name| config.service(name).unwrap().vips.len()), [1, 1]);
     assert_eq!(told.matches("192.0.2.1 is listed twice").count(), 2, "{told}");
 }
 
@@ -355,8 +351,8 @@ fn detects_crossed_priorities_above_the_default() {
         instance("north", &format!("state {state}\npriority 200"), "192.0.2.10")
             + &instance("south", "priority 150", "192.0.2.20")
     };
-    let (definition, _) = read(keepalived, &two("MASTER"));
-    assert_eq!(definition.service("south").unwrap().hosts[0].name, "director2");
+    let (config, _) = read(keepalived, &two("MASTER"));
+    assert_eq!(config.service("south").unwrap().hosts[0].name, "director2");
     for state in ["MASTER", "BACKUP"] {
         assert!(!keepalived(&two(state)).unwrap().unknown.is_empty(), "{state}");
     }

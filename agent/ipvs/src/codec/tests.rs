@@ -4,7 +4,7 @@
 
 use std::net::IpAddr;
 
-use onemac_testkit::damage::{self, Samples};
+use onemac_testkit::fuzz::{self, Samples};
 
 use super::*;
 use crate::socket::split;
@@ -137,7 +137,7 @@ fn malformed_replies_do_not_panic() {
     };
     let changes = changes();
     let all = changes.iter().map(super::change).chain(asked).map(datagram);
-    damage::hand("answers of IPVS", &Samples::of(all), |mut datagram| {
+    fuzz::fuzz_bytes("answers of IPVS", &Samples::new(all), |mut datagram| {
         while let Some((header, rest)) = split(datagram) {
             datagram = rest;
             let attributes = header.body.get(4..).unwrap_or_default();

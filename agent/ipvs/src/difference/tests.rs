@@ -32,12 +32,12 @@ fn service(port: u16, scheduler: &str, servers: &[(u8, u32)]) -> Service {
 }
 
 /// A service whose servers have these numbers of active connections.
-fn present(service: Service, active: &[u32]) -> Present {
+fn present(service: Service, active: &[u32]) -> ServiceState {
     let usage = active.iter().map(|active| Usage { active: *active, ..Usage::default() }).collect();
-    Present { service, traffic: Traffic::default(), usage }
+    ServiceState { service, traffic: Traffic::default(), usage }
 }
 
-fn commands(present: &[Present], wanted: &[Service]) -> Vec<String> {
+fn commands(present: &[ServiceState], wanted: &[Service]) -> Vec<String> {
     let own = present.iter().map(|present| present.service.key).collect();
     difference(present, wanted, &own).unwrap().iter().map(ToString::to_string).collect()
 }
@@ -74,13 +74,13 @@ fn removes_unwanted_service_once_idle() {
 fn foreign_service_is_ignored_unless_it_conflicts() {
     let table = [present(service(80, "rr", &[(1, 1)]), &[0])];
     let none = BTreeSet::new();
-    assert_eq!(difference(&table, &[service(80, "rr", &[])], &none), Err(Foreign(vec![key(80)])));
+    assert_eq!(difference(&table, &[service(80, "rr", &[])], &none), Err(ForeignServices(vec![key(80)])));
     assert_eq!(difference(&table, &[], &none), Ok(Vec::new()));
 }
 
 /// Applies a change as the kernel would, and asserts that no server in use is removed.
-fn carry_out(table: &mut Vec<Present>, change: &Change) {
-    let at = |table: &Vec<Present>, key: &Key| table.iter().position(|p| p.service.key == *key);
+fn apply(table: &mut Vec<ServiceState>, change: &Change) {
+    let at = |table: &Vec<ServiceState>, key: &Key| table.iter().position(|p| p.service.key == *key);
     match change {
         Change::AddService(service) => {
             assert_eq!(at(table, &service.key), None);
@@ -103,7 +103,7 @@ fn carry_out(table: &mut Vec<Present>, change: &Change) {
         }
         Change::EditDestination(key, server) | Change::DeleteDestination(key, server) => {
             let there = at(table, key).unwrap();
-            let Present { service, usage, .. } = &mut table[there];
+            let ServiceState { service, usage, .. } = &mut table[there];
             let index = service.destinations.iter().position(|other| other.key() == server.key()).unwrap();
             if matches!(change, Change::EditDestination(..)) {
                 service.destinations[index] = *server;
@@ -136,7 +136,7 @@ proptest! {
         foreign in 1..6_u16,
     ) {
         let mut active = active.into_iter();
-        let mut table: Vec<Present> = first
+        let mut table: Vec<ServiceState> = first
             .into_iter()
             .map(|service| {
                 let active: Vec<u32> = active.by_ref().take(service.destinations.len()).collect();
@@ -145,12 +145,12 @@ proptest! {
             .collect();
         let mut own: BTreeSet<Key> = table.iter().map(|present| present.service.key).collect();
         own.remove(&key(foreign));
-        let theirs: Vec<Present> = table.iter().filter(|p| !own.contains(&p.service.key)).cloned().collect();
+        let theirs: Vec<ServiceState> = table.iter().filter(|p| !own.contains(&p.service.key)).cloned().collect();
         let Ok(changes) = difference(&table, &wanted, &own) else {
             prop_assert!(wanted.iter().any(|service| service.key == key(foreign)));
             return Ok(());
         };
-        changes.iter().for_each(|change| carry_out(&mut table, change));
+        changes.iter().for_each(|change| apply(&mut table, change));
         own.extend(wanted.iter().map(|service| service.key));
         // A second diff is empty. The only leftover servers are those with connections, and they get no new ones.
         prop_assert!(difference(&table, &wanted, &own).unwrap().is_empty());

@@ -3,30 +3,30 @@
 use std::fs;
 use std::path::Path;
 
-use onemac_decisions::definitions::{RUN_RELOAD, describe};
+use onemac_decisions::configs::{RUN_RELOAD, describe};
 
 use super::admin;
-use super::inspect::ask;
+use super::inspect::query;
 use crate::config::setup;
 use crate::control::messages::{AdminCommand, CommandRequest, Status};
 use crate::daemon::run_files;
 use crate::util::error::{Failure, Result};
 
 /// Maximum size of a configuration in bytes. It must fit in one datagram together with the headers.
-const LARGEST: usize = 60_000;
+const MAX_CONFIG_BYTES: usize = 60_000;
 
 /// Sends a configuration to every other live host and then to this one. It takes effect once all of them have it. If
 /// any host rejects it, the hosts that accepted it are rolled back.
 pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
-    let definition = setup::load_definition(file)?;
+    let config = setup::load_config(file)?;
     let text = fs::read_to_string(file).map_err(Failure::failed)?;
-    if text.len() > LARGEST {
+    if text.len() > MAX_CONFIG_BYTES {
         return Err(failed!(
-            "{} is too large to distribute (over {LARGEST} bytes); copy it to every host and run `onemac reload` on each",
+            "{} is too large to distribute (over {MAX_CONFIG_BYTES} bytes); copy it to every host and run `onemac reload` on each",
             file.display()
         ));
     }
-    let status: Status = ask(run_dir, "/status")?;
+    let status: Status = query(run_dir, "/status")?;
     if !status.protocol.waits_for.is_empty() {
         return Err(failed!(
             "an older release that cannot receive a configuration is running on {}; copy the file to every host and run \
@@ -34,7 +34,7 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
             status.protocol.waits_for.join(", ")
         ));
     }
-    for line in run_files::in_force(run_dir).iter().flat_map(|before| describe(before, &definition)) {
+    for line in run_files::active_config(run_dir).iter().flat_map(|before| describe(before, &config)) {
         println!("{line}");
     }
     let tell = |host: &str, command: AdminCommand| -> Result<()> {
@@ -48,9 +48,9 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     let others = others.map(|host| &host.name).chain(&status.leaving);
     let hosts: Vec<&str> = others.chain([&status.host]).map(String::as_str).collect();
     for (at, host) in hosts.iter().enumerate() {
-        let Err(why) = tell(host, AdminCommand::Apply { definition: text.clone(), force }) else { continue };
+        let Err(why) = tell(host, AdminCommand::Apply { config: text.clone(), force }) else { continue };
         for taken in &hosts[..at] {
-            if let Err(error) = tell(taken, AdminCommand::TakeBack { definition: text.clone() }) {
+            if let Err(error) = tell(taken, AdminCommand::Rollback { config: text.clone() }) {
                 eprintln!("onemac: cannot roll back {taken}, which still has the new config file: {error}");
             }
         }
@@ -65,7 +65,7 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
             "{host} rejected the configuration, so it was not applied on any host: {why}{new}"
         ));
     }
-    let away = definition.hosts.iter().map(|host| host.name.as_str()).filter(|host| !hosts.contains(host));
+    let away = config.hosts.iter().map(|host| host.name.as_str()).filter(|host| !hosts.contains(host));
     let away: Vec<&str> = away.collect();
     if !away.is_empty() {
         println!(
@@ -74,5 +74,5 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
             away.join(", ")
         );
     }
-    admin::wait_in_force(run_dir)
+    admin::wait_until_config_active(run_dir)
 }

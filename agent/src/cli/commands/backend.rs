@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::progress::Progress;
 use super::{admin, backend_table, inspect};
-use crate::cli::{Backend, OfService};
+use crate::cli::{Backend, BackendServiceArgs};
 use crate::control::messages::{self, BackendRequest, Service, Status};
 use crate::director::command::BackendCommand;
 use crate::util::error::Result;
@@ -23,26 +23,26 @@ pub fn execute(what: Backend) -> Result<()> {
         Backend::Remove { server, of } => (server, BackendCommand::Remove, of),
         Backend::Reset { of } => (String::new(), BackendCommand::Reset, of),
     };
-    let OfService { service, run_dir } = of;
+    let BackendServiceArgs { service, run_dir } = of;
     admin::post(&run_dir, "/backend", &BackendRequest { service, server, command })
 }
 
 /// Interval between polls of the agent, and how long after the command its connection counts may still be stale.
 const POLL: Duration = Duration::from_secs(1);
-const COUNTED: Duration = Duration::from_secs(8);
+const COUNT_DELAY: Duration = Duration::from_secs(8);
 
-fn drain_and_wait(server: String, of: OfService) -> Result<()> {
-    let OfService { service, run_dir } = of;
+fn drain_and_wait(server: String, of: BackendServiceArgs) -> Result<()> {
+    let BackendServiceArgs { service, run_dir } = of;
     let request =
         BackendRequest { service: service.clone(), server: server.clone(), command: BackendCommand::Drain };
     admin::post(&run_dir, "/backend", &request)?;
     let (began, mut progress) = (Instant::now(), Progress::new());
     loop {
         sleep(POLL);
-        let status: Status = inspect::ask(&run_dir, "/status")?;
-        let (left, uncounted) = left(&status, service.as_deref(), &server);
+        let status: Status = inspect::query(&run_dir, "/status")?;
+        let (left, uncounted) = remaining_connections(&status, service.as_deref(), &server);
         match left {
-            Some(0) if began.elapsed() >= COUNTED => {
+            Some(0) if began.elapsed() >= COUNT_DELAY => {
                 drop(progress);
                 println!("{server} has no connections left");
                 if !uncounted.is_empty() {
@@ -50,14 +50,14 @@ fn drain_and_wait(server: String, of: OfService) -> Result<()> {
                 }
                 return Ok(());
             }
-            Some(0) | None => progress.tell(format!("counting the connections to {server}")),
-            Some(left) => progress.tell(format!("{server} has {left} connections left")),
+            Some(0) | None => progress.update(format!("counting the connections to {server}")),
+            Some(left) => progress.update(format!("{server} has {left} connections left")),
         }
     }
 }
 
 /// Returns a real server's connection count across all hosts, and the hosts that have not reported theirs.
-fn left(status: &Status, service: Option<&str>, server: &str) -> (Option<u32>, Vec<String>) {
+fn remaining_connections(status: &Status, service: Option<&str>, server: &str) -> (Option<u32>, Vec<String>) {
     let services = || status.services.iter().filter(|s| service.is_none_or(|name| s.name == name));
     let is_it = |backend: &&messages::Backend| {
         let port = backend.port.map(|port| match backend.address.contains(':') {
@@ -72,8 +72,8 @@ fn left(status: &Status, service: Option<&str>, server: &str) -> (Option<u32>, V
 }
 
 fn list(run_dir: &Path, service: Option<&str>, json: bool) -> Result<()> {
-    let status: Status = inspect::ask(run_dir, "/status")?;
-    inspect::known_service(&status, service)?;
+    let status: Status = inspect::query(run_dir, "/status")?;
+    inspect::check_service_exists(&status, service)?;
     let services: Vec<&Service> = status
         .services
         .iter()

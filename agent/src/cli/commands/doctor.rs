@@ -12,8 +12,8 @@ use crate::util::stdout::print_json;
 pub fn doctor(file: Option<&Path>, host: Option<&str>, run_dir: &Path, json: bool) -> Result<()> {
     let examination = runtime()?.block_on(async {
         match file {
-            Some(file) => doctor::before_start(file, host).await,
-            None => doctor::running(run_dir).await,
+            Some(file) => doctor::check_before_start(file, host).await,
+            None => doctor::check_running_agent(run_dir).await,
         }
     })?;
     let report = &examination.report;
@@ -21,7 +21,7 @@ pub fn doctor(file: Option<&Path>, host: Option<&str>, run_dir: &Path, json: boo
         true => print_json(report)?,
         false => print!("{}", text(report)),
     }
-    let (bad, all) = (report.count_bad(), report.findings.len());
+    let (bad, all) = (report.failure_count(), report.findings.len());
     match bad {
         _ if examination.agent_missing => Err(Failure::NoAgent("no agent is running on this host".into())),
         0 => Ok(()),
@@ -36,13 +36,13 @@ fn text(report: &Report) -> String {
     for Finding { what, why, advice, .. } in of(|finding| finding.bad) {
         text += &format!("! {what}\n  why: {why}\n  -> {advice}\n\n");
     }
-    for Finding { what, why, advice, .. } in of(|finding| !finding.bad && !finding.is_plain()) {
+    for Finding { what, why, advice, .. } in of(|finding| !finding.bad && !finding.is_ok()) {
         text += &format!("note: {what}\n  why: {why}\n  -> {advice}\n\n");
     }
-    for finding in of(Finding::is_plain) {
+    for finding in of(Finding::is_ok) {
         text += &format!("ok  {}\n", finding.what);
     }
-    text + &matrix(&report.sees)
+    text + &matrix(&report.probe_ages)
 }
 
 /// Formats the delivery probe table, with a row for each receiver and a column for each sender.

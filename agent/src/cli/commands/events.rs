@@ -10,7 +10,7 @@ use crate::util::error::{Failure, Result};
 use crate::util::runtime::runtime;
 
 /// How long `--follow` waits for a restarting agent.
-const RESTART: Duration = Duration::from_secs(15);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Prints past events and, if `follow` is set, keeps printing new ones.
 pub fn events(run_dir: &Path, follow: bool, json: bool) -> Result<()> {
@@ -19,9 +19,9 @@ pub fn events(run_dir: &Path, follow: bool, json: bool) -> Result<()> {
     let (mut after, mut answered) = (0, false);
     loop {
         let question = format!("/events?after={after}&wait={follow}");
-        let events: Vec<Event> = match runtime.block_on(client::ask(run_dir, &question)) {
+        let events: Vec<Event> = match runtime.block_on(client::get(run_dir, &question)) {
             Ok(events) => events,
-            Err(_) if follow && answered && heard.elapsed() < RESTART => {
+            Err(_) if follow && answered && heard.elapsed() < RESTART_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(100));
                 continue;
             }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use onemac_import::{ConfigFile, Faults, Note, Options, ipvsadm, keepalived_cluster};
+use onemac_import::{ConfigFile, ImportErrors, Note, Options, ipvsadm, keepalived_cluster};
 
 use crate::cli::Import;
 use crate::util::error::Result;
@@ -14,7 +14,7 @@ const DEPTH: usize = 16;
 /// Prints the config to standard output and the notes to standard error. Fails if the config may behave differently
 /// from the original.
 pub fn import(source: &Import) -> Result<()> {
-    let mut whole = Whole::default();
+    let mut whole = ExpandedConfig::default();
     let imported = match source {
         Import::Ipvsadm { file } => ipvsadm(&whole.read(file, false)?),
         Import::Keepalived { file, peers, interface, router, no_router } => {
@@ -30,8 +30,8 @@ pub fn import(source: &Import) -> Result<()> {
             )
         }
     };
-    let imported = imported.map_err(|Faults(faults)| {
-        let faults: Vec<String> = faults.iter().map(|note| whole.place(note)).collect();
+    let imported = imported.map_err(|ImportErrors(faults)| {
+        let faults: Vec<String> = faults.iter().map(|note| whole.format_note(note)).collect();
         let begin = if faults.len() > 1 { "\n" } else { " " };
         usage!("nothing was imported:{begin}{}", faults.join("\n"))
     })?;
@@ -39,7 +39,7 @@ pub fn import(source: &Import) -> Result<()> {
     for (label, notes) in
         [("review", &imported.placeholders), ("differs", &imported.lost), ("unknown", &imported.unknown)]
     {
-        notes.iter().for_each(|note| eprintln!("{label}: {}", whole.place(note)));
+        notes.iter().for_each(|note| eprintln!("{label}: {}", whole.format_note(note)));
     }
     match imported.lost.len() + imported.unknown.len() {
         0 => Ok(()),
@@ -81,7 +81,7 @@ fn text(bytes: Vec<u8>) -> String {
 
 /// Config text with its included files expanded in place, as keepalived reads it.
 #[derive(Default)]
-struct Whole {
+struct ExpandedConfig {
     text: String,
     lines: usize,
     /// Where each file fragment starts: the line in the expanded text, the file, and the line in that file. Lines are
@@ -89,7 +89,7 @@ struct Whole {
     parts: Vec<(usize, PathBuf, usize)>,
 }
 
-impl Whole {
+impl ExpandedConfig {
     /// Appends a file given on the command line, and returns its text with the included files inserted.
     fn read(&mut self, file: &Path, includes: bool) -> Result<String> {
         let path = if file == Path::new("-") { Path::new("/dev/stdin") } else { file };
@@ -125,7 +125,7 @@ impl Whole {
     }
 
     /// Formats a note in compiler style, with the original file and line that it refers to.
-    fn place(&self, note: &Note) -> String {
+    fn format_note(&self, note: &Note) -> String {
         let Some(line) = note.line else {
             return note.at(&self
                 .parts
@@ -195,11 +195,11 @@ mod tests {
             fs::write(folder.join("conf.d").join(name), text).unwrap();
         }
         let main = folder.join("main.conf");
-        let mut whole = Whole::default();
+        let mut whole = ExpandedConfig::default();
         whole.add(&main, "zero\n  include conf.d/*.conf # all\nfour\ninclude gone.conf\nfive\n", true, 0);
         fs::remove_dir_all(folder).unwrap();
         assert_eq!(whole.text, "zero\none\ntwo\nthree\nfour\ninclude gone.conf\nfive\n");
-        let place = |line| whole.place(&Note { line: Some(line), what: "x".into() });
+        let place = |line| whole.format_note(&Note { line: Some(line), what: "x".into() });
         let places: Vec<String> = (1..=7).map(place).collect();
         let shown = |line: &String| line.rsplit('/').next().unwrap().to_owned();
         let expected =
@@ -211,7 +211,7 @@ mod tests {
     fn conditional_include_applies_to_every_line() {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("lb1.conf"), "state MASTER\npriority 150\n").unwrap();
-        let mut whole = Whole::default();
+        let mut whole = ExpandedConfig::default();
         whole.add(&folder.path().join("main.conf"), "@lb1 include lb1.conf\n", true, 0);
         assert_eq!(whole.text, "@lb1 state MASTER\n@lb1 priority 150\n");
     }

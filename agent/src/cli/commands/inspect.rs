@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-use onemac_decisions::for_core;
+use onemac_decisions::core_config;
 use serde::de::DeserializeOwned;
 
 use crate::config::secret::Secrets;
@@ -13,20 +13,20 @@ use crate::control::client;
 use crate::control::messages::{Owner, Status};
 use crate::observe::traffic;
 use crate::util::error::{Failure, Result};
-use crate::util::names::natural;
+use crate::util::names::natural_sort_key;
 use crate::util::runtime::runtime;
 use crate::util::stdout::print_json;
 
-pub fn ask<T: DeserializeOwned>(run_dir: &Path, question: &str) -> Result<T> {
-    runtime()?.block_on(client::ask(run_dir, question))
+pub fn query<T: DeserializeOwned>(run_dir: &Path, question: &str) -> Result<T> {
+    runtime()?.block_on(client::get(run_dir, question))
 }
 
 pub fn status(run_dir: &Path) -> Result<Status> {
-    ask(run_dir, "/status")
+    query(run_dir, "/status")
 }
 
 /// Fails if the cluster has no service of that name.
-pub fn known_service(status: &Status, name: Option<&str>) -> Result<()> {
+pub fn check_service_exists(status: &Status, name: Option<&str>) -> Result<()> {
     let known: Vec<&str> = status.services.iter().map(|s| s.name.as_str()).collect();
     match name.filter(|name| !known.contains(name)) {
         None => Ok(()),
@@ -35,7 +35,7 @@ pub fn known_service(status: &Status, name: Option<&str>) -> Result<()> {
 }
 
 /// Returns the agent's status, with the packet counters read from the kernel.
-pub fn whole_status(run_dir: &Path) -> Result<Status> {
+pub fn full_status(run_dir: &Path) -> Result<Status> {
     let mut status = status(run_dir)?;
     status.counters.packets = traffic::Counters::default().read();
     Ok(status)
@@ -43,13 +43,13 @@ pub fn whole_status(run_dir: &Path) -> Result<Status> {
 
 /// Like `whole_status`, but sorted for display: live hosts first, in natural order (h2 before h10).
 pub fn sorted_status(run_dir: &Path) -> Result<Status> {
-    let mut status = whole_status(run_dir)?;
-    status.hosts.sort_by_cached_key(|host| (!host.alive, natural(&host.name)));
+    let mut status = full_status(run_dir)?;
+    status.hosts.sort_by_cached_key(|host| (!host.alive, natural_sort_key(&host.name)));
     Ok(status)
 }
 
 /// Implements `onemac owner` by querying the agent.
-pub fn owner_by_agent(
+pub fn owner_from_agent(
     client: IpAddr,
     port: Option<u16>,
     service: Option<&str>,
@@ -61,11 +61,11 @@ pub fn owner_by_agent(
     let encoded = |name: &str| name.bytes().map(|byte| format!("%{byte:02X}")).collect::<String>();
     let service = service.map(|name| format!("&service={}", encoded(name))).unwrap_or_default();
     // Colons are fine in a query (RFC 3986, 3.4).
-    print_owner(&ask::<Owner>(run_dir, &format!("/owner?client={client}{port}{service}"))?, json)
+    print_owner(&query::<Owner>(run_dir, &format!("/owner?client={client}{port}{service}"))?, json)
 }
 
 /// Implements `onemac owner --config` by computing the owner from the config file.
-pub fn owner_by_file(
+pub fn owner_from_file(
     client: IpAddr,
     port: Option<u16>,
     service: Option<String>,
@@ -73,16 +73,16 @@ pub fn owner_by_file(
     alive: Option<&[String]>,
     json: bool,
 ) -> Result<()> {
-    let definition = setup::load_definition(file)?;
-    let secrets = Secrets::load(&setup::secret_path(file, &definition))?;
-    let alive = setup::alive_hosts(&definition, alive)?;
-    let known = setup::services(&definition);
+    let config = setup::load_config(file)?;
+    let secrets = Secrets::load(&setup::secret_path(file, &config))?;
+    let alive = setup::alive_hosts(&config, alive)?;
+    let known = setup::services(&config);
     let service = service.unwrap_or_else(|| known.first().cloned().unwrap_or_default());
-    for_core::check_service(&definition, &service).map_err(Failure::usage)?;
-    setup::needs_port(&definition, &service, port).map_err(Failure::usage)?;
-    let affinity = setup::affinity(&definition, &service);
-    let slice = affinity.slice_of(client, port, definition.slices, secrets.hash_seed());
-    let owner = for_core::table(&definition, &service, &alive).owner(slice).map(String::from);
+    core_config::check_service(&config, &service).map_err(Failure::usage)?;
+    setup::require_port(&config, &service, port).map_err(Failure::usage)?;
+    let affinity = setup::affinity(&config, &service);
+    let slice = affinity.slice_of(client, port, config.slices, secrets.hash_seed());
+    let owner = core_config::table(&config, &service, &alive).owner(slice).map(String::from);
     print_owner(
         &Owner { client, service, slice, owner, claimed_by: None, not_serving: BTreeMap::new() },
         json,

@@ -10,7 +10,7 @@ use crate::util::error::Result;
 
 /// Generates a secret for a new cluster, and writes it to a new file or prints it.
 pub fn create(file: Option<&Path>) -> Result<()> {
-    let text = Secrets::of(Secret::random()?).to_text();
+    let text = Secrets::from_secret(Secret::random()?).to_text();
     let Some(file) = file else {
         print!("{text}");
         return Ok(());
@@ -34,7 +34,7 @@ pub fn create(file: Option<&Path>) -> Result<()> {
 pub fn add(file: &Path) -> Result<()> {
     let shown = file.display();
     let before = Secrets::load(file)?;
-    let Some(after) = before.with(Secret::random()?) else {
+    let Some(after) = before.with_new_secret(Secret::random()?) else {
         return Err(failed!(
             "{shown} already contains two secrets; finish that rotation first by running `onemac keygen --drop {shown}` \
              once `onemac status` shows that all hosts use the new one"

@@ -25,7 +25,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use onemac_config::{Definition, Method, Mode, Server, ServerAddress, Service};
+use onemac_config::{ClusterConfig, Method, Mode, Server, ServerAddress, Service};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::plan;
@@ -38,12 +38,12 @@ use crate::kernel;
 use crate::observe::metrics;
 use crate::observe::warnings::Warnings;
 use crate::util::error::{Failure, Result};
-use crate::util::names::counted;
+use crate::util::names::pluralize;
 use crate::util::runtime::runtime;
 use crate::util::stdout::print_json;
 
 /// How long to wait for a restarted agent to come back.
-const COMES_BACK: Duration = Duration::from_secs(3);
+const RESTART_GRACE: Duration = Duration::from_secs(3);
 
 /// Executes a command.
 pub fn execute(command: Command) -> Result<()> {
@@ -68,8 +68,8 @@ pub fn execute(command: Command) -> Result<()> {
         Command::Owner { client, port, service, config, alive, json, run_dir } => {
             let client = client.to_canonical();
             match config {
-                Some(file) => inspect::owner_by_file(client, port, service, &file, alive.as_deref(), json),
-                None => inspect::owner_by_agent(client, port, service.as_deref(), &run_dir, json),
+                Some(file) => inspect::owner_from_file(client, port, service, &file, alive.as_deref(), json),
+                None => inspect::owner_from_agent(client, port, service.as_deref(), &run_dir, json),
             }
         }
         Command::Status { check: true, service, run_dir, .. } => verdict::check(&run_dir, service.as_deref()),
@@ -82,25 +82,25 @@ pub fn execute(command: Command) -> Result<()> {
         Command::Top { run_dir } => top::top(&run_dir),
         Command::Events { follow, json, run_dir } => events::events(&run_dir, follow, json),
         Command::Metrics { run_dir } => {
-            let status = inspect::whole_status(&run_dir)?;
+            let status = inspect::full_status(&run_dir)?;
             print!("{}", metrics::text(Arc::new(status)).map_err(Failure::failed)?);
             Ok(())
         }
-        Command::Drain { name: Some(name), .. } => Err(admin::which("drain", &name)),
-        Command::Resume { name: Some(name), .. } => Err(admin::which("resume", &name)),
+        Command::Drain { name: Some(name), .. } => Err(admin::ambiguous_name_error("drain", &name)),
+        Command::Resume { name: Some(name), .. } => Err(admin::ambiguous_name_error("resume", &name)),
         Command::Drain { host, service, wait, run_dir, .. } => admin::drain(&run_dir, host, service, wait),
         Command::Resume { host, service, run_dir, .. } => {
-            admin::tell(&run_dir, host, AdminCommand::Resume { service })
+            admin::send_admin_command(&run_dir, host, AdminCommand::Resume { service })
         }
         Command::Weight { host, weight, run_dir } => {
-            admin::tell(&run_dir, Some(host), AdminCommand::Weight { weight })
+            admin::send_admin_command(&run_dir, Some(host), AdminCommand::Weight { weight })
         }
         Command::Backend { what } => backend::execute(what),
         Command::Reload { force, wait, run_dir } => admin::reload(&run_dir, force, wait),
         Command::Apply { file, force, run_dir } => apply::apply(&run_dir, &file, force),
         Command::Restart { run_dir } => admin::restart(&run_dir),
         Command::Replay { file, all } => replay::replay(&file, all),
-        Command::Clean { left: true, run_dir } => clean_left(&run_dir),
+        Command::Clean { left: true, run_dir } => clean_leftovers(&run_dir),
         Command::Clean { run_dir, .. } => clean(&run_dir),
         Command::Keygen { add: Some(file), .. } => keygen::add(&file),
         Command::Keygen { drop: Some(file), .. } => keygen::drop(&file),
@@ -116,15 +116,15 @@ pub fn execute(command: Command) -> Result<()> {
 }
 
 fn check(file: &Path) -> Result<()> {
-    let definition = setup::read_definition(file)?;
-    let Definition { cluster, hosts, vips, slices, .. } = &definition;
-    let (hosts, vips) = (counted(hosts.len() as u64, "host"), counted(vips.len() as u64, "VIP"));
+    let config = setup::read_config(file)?;
+    let ClusterConfig { cluster, hosts, vips, slices, .. } = &config;
+    let (hosts, vips) = (pluralize(hosts.len() as u64, "host"), pluralize(vips.len() as u64, "VIP"));
     println!("{} is valid: cluster {cluster}, {hosts}, {vips}, {slices} slices", file.display());
-    for idle in definition.not_yet() {
+    for idle in config.ineffective_keys() {
         eprintln!("note: `run` and `plan` will reject {idle}");
     }
-    if definition.hosts.len() > 1 {
-        for service in definition.services.iter().filter(|service| loses_answers(service)) {
+    if config.hosts.len() > 1 {
+        for service in config.services.iter().filter(|service| lacks_return_path(service)) {
             eprintln!(
                 "note: service {}: with `method: nat`, each reply must return through the director that forwarded the \
                  request; set `gateway` to the real servers' default gateway address, or set `snat: true`",
@@ -132,14 +132,14 @@ fn check(file: &Path) -> Result<()> {
             );
         }
     }
-    for note in crate::director::advice::notes(&definition) {
+    for note in crate::director::advice::notes(&config) {
         eprintln!("note: {note}");
     }
-    for note in definition.notes() {
+    for note in config.notes() {
         eprintln!("note: {note}");
     }
     // A configuration may be checked on a machine that does not have the secret.
-    let secret = setup::secret_path(file, &definition);
+    let secret = setup::secret_path(file, &config);
     if !secret.exists() {
         let secret = secret.display();
         eprintln!(
@@ -152,7 +152,7 @@ fn check(file: &Path) -> Result<()> {
 }
 
 /// Whether several directors NAT to real servers whose replies can return through at most one of them.
-fn loses_answers(service: &Service) -> bool {
+fn lacks_return_path(service: &Service) -> bool {
     let elsewhere = |server: &Server| server.address != ServerAddress::Local;
     service.mode == Mode::Shared
         && service.hosts.len() != 1
@@ -163,36 +163,36 @@ fn loses_answers(service: &Service) -> bool {
 }
 
 fn plan_of(file: &Path, host: Option<&str>, alive: Option<&[String]>) -> Result<plan::Plan> {
-    let definition = setup::load_definition(file)?;
-    let host = setup::pick_host(&definition, host)?;
-    let alive = setup::alive_hosts(&definition, alive)?;
-    let secrets = Secrets::load(&setup::secret_path(file, &definition));
+    let config = setup::load_config(file)?;
+    let host = setup::pick_host(&config, host)?;
+    let alive = setup::alive_hosts(&config, alive)?;
+    let secrets = Secrets::load(&setup::secret_path(file, &config));
     let wanted = match secrets {
-        Ok(secrets) => setup::wanted(&definition, host, &secrets),
+        Ok(secrets) => setup::initial_state(&config, host, &secrets),
         // A plan is only informational, so it must work without the secret. Only its hash seed depends on the secret.
         Err(why) => {
             eprintln!("note: {why}; the plan shows a placeholder hash seed");
             let zeros = Secrets::parse(&"0".repeat(64)).map_err(Failure::failed)?;
-            setup::wanted(&definition, host, &zeros)
+            setup::initial_state(&config, host, &zeros)
         }
     };
-    Ok(plan::plan(&definition, host, alive, wanted))
+    Ok(plan::plan(&config, host, alive, wanted))
 }
 
 /// Removes the rules and interfaces that the last host of a cluster left in the kernel when it was stopped, unless a
 /// new agent has started in the meantime. Changes made by the operator are kept.
-fn clean_left(run_dir: &Path) -> Result<()> {
+fn clean_leftovers(run_dir: &Path) -> Result<()> {
     runtime()?.block_on(async {
         let mut end = signal(SignalKind::terminate()).map_err(Failure::failed)?;
         tokio::select! {
-            () = tokio::time::sleep(COMES_BACK) => {}
+            () = tokio::time::sleep(RESTART_GRACE) => {}
             // systemd terminates any processes left behind by a stopped unit.
             _ = end.recv() => {}
         }
         Ok::<_, Failure>(())
     })?;
-    let Ok(_lock) = Lock::take() else { return Ok(()) };
-    let Ok(_run_dir_lock) = Lock::take_run_dir(run_dir) else { return Ok(()) };
+    let Ok(_lock) = Lock::acquire() else { return Ok(()) };
+    let Ok(_run_dir_lock) = Lock::acquire_run_dir(run_dir) else { return Ok(()) };
     runtime()?.block_on(kernel::clean(run_dir, &Warnings::default()))?;
     crate::director::ipvs::clean(run_dir)?;
     daemon::run_files::remove(run_dir, false);
@@ -200,8 +200,8 @@ fn clean_left(run_dir: &Path) -> Result<()> {
 }
 
 fn clean(run_dir: &Path) -> Result<()> {
-    let _lock = Lock::take()?;
-    let _run_dir_lock = run_dir.exists().then(|| Lock::take_run_dir(run_dir)).transpose()?;
+    let _lock = Lock::acquire()?;
+    let _run_dir_lock = run_dir.exists().then(|| Lock::acquire_run_dir(run_dir)).transpose()?;
     let warnings = Warnings::default();
     let cleaned = runtime()?.block_on(kernel::clean(run_dir, &warnings))?;
     for warning in warnings.list() {
@@ -213,7 +213,8 @@ fn clean(run_dir: &Path) -> Result<()> {
     crate::director::saved::remove(run_dir);
     let mut removed = Vec::new();
     if cleaned.device {
-        removed.push(format!("interface {} and its addresses", crate::config::instance::names().shared));
+        removed
+            .push(format!("interface {} and its addresses", crate::config::instance::names().vip_interface));
     }
     if cleaned.rules {
         removed.push(format!("nftables table {}", crate::config::instance::names().table));
@@ -229,7 +230,7 @@ fn clean(run_dir: &Path) -> Result<()> {
     }
     if (cleaned.device || cleaned.rules)
         && cleaned.settings.is_empty()
-        && !crate::config::instance::has_others()
+        && !crate::config::instance::other_instances_exist()
     {
         eprintln!(
             "note: {} has no record of changed sysctls; if the agent used a different --run-dir, run `onemac clean` with \
@@ -239,7 +240,7 @@ fn clean(run_dir: &Path) -> Result<()> {
     }
     removed.extend(virtual_services);
     match removed.is_empty() {
-        true if crate::config::instance::has_others() => {
+        true if crate::config::instance::other_instances_exist() => {
             println!("nothing to clean up for this instance; use --instance to select another one");
         }
         true => println!("nothing to clean up"),

@@ -5,18 +5,18 @@ use std::io::{IsTerminal, Write, stdout};
 
 pub struct Progress {
     in_place: bool,
-    told: String,
+    last_text: String,
 }
 
 impl Progress {
     pub fn new() -> Self {
         let dumb = std::env::var("TERM").is_ok_and(|term| term == "dumb");
-        Progress { in_place: stdout().is_terminal() && !dumb, told: String::new() }
+        Progress { in_place: stdout().is_terminal() && !dumb, last_text: String::new() }
     }
 
     /// Prints the progress, if the text has changed.
-    pub fn tell(&mut self, text: String) {
-        if text == self.told {
+    pub fn update(&mut self, text: String) {
+        if text == self.last_text {
             return;
         }
         match self.in_place {
@@ -25,13 +25,13 @@ impl Progress {
             false => println!("{text}"),
         }
         let _ = stdout().flush();
-        self.told = text;
+        self.last_text = text;
     }
 
     /// Like `tell`, but prints only on a terminal, because a pipe's reader wants just the final result.
-    pub fn pass_time(&mut self, text: String) {
+    pub fn update_if_terminal(&mut self, text: String) {
         if self.in_place {
-            self.tell(text);
+            self.update(text);
         }
     }
 }
@@ -39,7 +39,7 @@ impl Progress {
 impl Drop for Progress {
     /// Clears the line, so that the next output starts on an empty one.
     fn drop(&mut self) {
-        if self.in_place && !self.told.is_empty() {
+        if self.in_place && !self.last_text.is_empty() {
             print!("\r\x1b[K");
             let _ = stdout().flush();
         }

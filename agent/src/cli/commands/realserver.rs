@@ -1,11 +1,11 @@
 //! `onemac realserver`, for machines that run no agent.
 
-use onemac_config::Definition;
+use onemac_config::ClusterConfig;
 
-use crate::cli::{Realserver, ServiceOf};
+use crate::cli::{Realserver, RealserverServiceArgs};
 use crate::config::setup;
 use crate::realserver::apply::{apply, clean, own_addresses};
-use crate::realserver::{example, plan};
+use crate::realserver::{example_server, plan};
 use crate::util::error::Result;
 use crate::util::runtime::runtime;
 
@@ -13,30 +13,33 @@ use crate::util::runtime::runtime;
 pub fn execute(action: &Realserver) -> Result<()> {
     let runtime = runtime()?;
     match action {
-        Realserver::Plan { of: ServiceOf { file, service, .. }, server } => {
-            let definition = setup::load_definition(file)?;
+        Realserver::Plan { of: RealserverServiceArgs { file, service, .. }, server } => {
+            let config = setup::load_config(file)?;
             let own = runtime.block_on(own_addresses())?;
-            let other = example(&definition, service, &own).filter(|_| server.is_none());
+            let other = example_server(&config, service, &own).filter(|_| server.is_none());
             if let Some(other) = other {
                 eprintln!(
                     "note: this machine is not a real server of `{service}`; showing the plan for {other} (use --server \
                      to select another)"
                 );
             }
-            print!("{}", plan(&definition, service, &own, server.or(other))?);
+            print!("{}", plan(&config, service, &own, server.or(other))?);
         }
-        Realserver::Apply { of: ServiceOf { file, service, run_dir } } => {
-            let definition = setup::load_definition(file)?;
+        Realserver::Apply { of: RealserverServiceArgs { file, service, run_dir } } => {
+            let config = setup::load_config(file)?;
             let own = runtime.block_on(own_addresses())?;
-            let plan = plan(&definition, service, &own, None)?;
+            let plan = plan(&config, service, &own, None)?;
             println!("{}", plan.about);
-            let name = full_name(&definition, service);
-            tell(runtime.block_on(apply(&plan, &name, run_dir))?, "already configured; nothing was changed");
+            let name = full_name(&config, service);
+            print_changes(
+                runtime.block_on(apply(&plan, &name, run_dir))?,
+                "already configured; nothing was changed",
+            );
         }
-        Realserver::Clean { of: ServiceOf { file, service, run_dir } } => {
+        Realserver::Clean { of: RealserverServiceArgs { file, service, run_dir } } => {
             // Only the cluster name is needed, so accept a configuration that an agent would reject.
-            let name = full_name(&setup::read_definition(file)?, service);
-            tell(runtime.block_on(clean(&name, run_dir))?, "nothing to clean up for this service");
+            let name = full_name(&setup::read_config(file)?, service);
+            print_changes(runtime.block_on(clean(&name, run_dir))?, "nothing to clean up for this service");
         }
     }
     Ok(())
@@ -44,11 +47,11 @@ pub fn execute(action: &Realserver) -> Result<()> {
 
 /// Qualifies the service name with the cluster name, because a machine may serve several clusters that have services
 /// with the same name.
-fn full_name(definition: &Definition, service: &str) -> String {
-    format!("{}/{service}", definition.cluster)
+fn full_name(config: &ClusterConfig, service: &str) -> String {
+    format!("{}/{service}", config.cluster)
 }
 
-fn tell(changes: Vec<String>, nothing: &str) {
+fn print_changes(changes: Vec<String>, nothing: &str) {
     match changes.is_empty() {
         true => println!("{nothing}"),
         false => changes.iter().for_each(|change| println!("{change}")),

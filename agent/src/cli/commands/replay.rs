@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use onemac_core::node::{Action, Input, Node, Recipients, Start};
-use onemac_core::report::{Claims, Heard, Part, Report, Stamp};
+use onemac_core::node::{Action, Input, Node, Recipients, StartParams};
+use onemac_core::report::{Claims, ReceivedReport, Report, ServingRole, Stamp};
 use onemac_core::slice_states::ServiceSlices;
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
@@ -26,7 +26,7 @@ pub fn replay(path: &Path, all: bool) -> Result<()> {
                 print_decisions(&mut node, header.at);
                 run = Some((*header, node));
             }
-            Entry::Told(now, input) => {
+            Entry::Input(now, input) => {
                 let Some((header, node)) = &mut run else {
                     return Err(failed!(
                         "{} is incomplete: it does not begin with an agent start record",
@@ -35,7 +35,7 @@ pub fn replay(path: &Path, all: bool) -> Result<()> {
                 };
                 let why = describe(&input);
                 node.handle(now, input);
-                tell(node, header.at, now, &why, all);
+                print_step(node, header.at, now, &why, all);
             }
         }
     }
@@ -45,7 +45,7 @@ pub fn replay(path: &Path, all: bool) -> Result<()> {
     }
 }
 
-fn tell(node: &mut Node, origin: Time, now: Time, why: &str, all: bool) {
+fn print_step(node: &mut Node, origin: Time, now: Time, why: &str, all: bool) {
     let decisions = decisions(node);
     if all || decisions.iter().any(|d| d.matters) {
         println!("{:>10.3} s  {why}", now.since(origin).as_secs_f64());
@@ -55,7 +55,7 @@ fn tell(node: &mut Node, origin: Time, now: Time, why: &str, all: bool) {
     }
 }
 
-fn print_start(start: &Start) {
+fn print_start(start: &StartParams) {
     let hosts: Vec<String> = start.cluster.hosts.iter().map(|(h, w)| format!("{h}={w}")).collect();
     println!(
         "host {} of cluster {}: {}; {} slices, heartbeat {:?}, lease {:?}, partition {:?}",
@@ -70,7 +70,7 @@ fn print_start(start: &Start) {
 }
 
 fn print_decisions(node: &mut Node, at: Time) {
-    tell(node, at, at, "agent started", true);
+    print_step(node, at, at, "agent started", true);
 }
 
 struct Decision {
@@ -85,7 +85,7 @@ fn decisions(node: &mut Node) -> Vec<Decision> {
 
 fn decision(action: Action) -> Decision {
     let (text, matters) = match action {
-        Action::Note(event) => (event::describe(&event).1, true),
+        Action::EmitEvent(event) => (event::describe(&event).1, true),
         Action::Apply(change) => {
             let count = |set: fn(&ServiceSlices) -> u32| change.slices.values().map(set).sum::<u32>();
             let lease = if change.lease_until.is_some() { "under the lease" } else { "without a lease" };
@@ -93,7 +93,7 @@ fn decision(action: Action) -> Decision {
                 format!("kernel, change {}: accept {} slices", change.id, count(|h| h.accepted.len()));
             for (what, slices) in [
                 ("shared", count(|h| h.shared.len())),
-                ("inherited", count(|h| h.heir.len())),
+                ("inherited", count(|h| h.successor.len())),
                 ("taking over", count(|h| h.taking.len())),
                 ("relayed", count(|h| h.all_relaying().len())),
                 ("incoming", count(|h| h.incoming.len())),
@@ -111,14 +111,14 @@ fn decision(action: Action) -> Decision {
                 Recipients::All => "all hosts".into(),
                 Recipients::One(host) => host,
             };
-            (format!("send to {to}: {}", word(&report, report.stamp)), false)
+            (format!("send to {to}: {}", summarize_report(&report, report.stamp)), false)
         }
-        Action::AskForConnections { host, slices, .. } => {
+        Action::RequestConnections { host, slices, .. } => {
             (format!("request the connection list for {} slices from {host}", total(&slices)), true)
         }
         Action::SaveCheckpoint(Some(_)) => ("write the checkpoint".into(), false),
         Action::SaveCheckpoint(None) => ("remove the checkpoint".into(), false),
-        Action::DefinitionInForce(_) => ("activate the new configuration".into(), true),
+        Action::ConfigApplied(_) => ("activate the new configuration".into(), true),
         Action::Stop => ("exit".into(), true),
     };
     Decision { text, matters }
@@ -127,9 +127,9 @@ fn decision(action: Action) -> Decision {
 fn describe(input: &Input) -> String {
     match input {
         Input::Tick => "timer".into(),
-        Input::Heard(reports) => {
-            let says = |heard: &Heard| {
-                format!("report from {}: {}", heard.report.host, word(&heard.report, heard.stamp))
+        Input::ReportsReceived(reports) => {
+            let says = |heard: &ReceivedReport| {
+                format!("report from {}: {}", heard.report.host, summarize_report(&heard.report, heard.stamp))
             };
             reports.iter().map(says).collect::<Vec<_>>().join("; ")
         }
@@ -139,26 +139,30 @@ fn describe(input: &Input) -> String {
         Input::Unauthenticated { host } => {
             format!("a datagram from the address of {host} failed authentication")
         }
-        Input::ServesApart { host } => format!("{host} is serving with a different secret"),
+        Input::ServingWithOtherSecret { host } => format!("{host} is serving with a different secret"),
         Input::OtherVersion { host, part, newer, .. } => {
             let which = if *newer { "a newer" } else { "an older" };
             let what = match part {
-                Part::None => "is not serving",
-                Part::Candidate => "is about to serve",
-                Part::Serves => "is serving",
+                ServingRole::None => "is not serving",
+                ServingRole::Candidate => "is about to serve",
+                ServingRole::Serving => "is serving",
             };
             format!("{host} uses {which} protocol version and {what}")
         }
         Input::Leave => "shutdown requested".into(),
-        Input::Drain { service } => format!("operator command: drain {}", which(service)),
-        Input::Resume { service } => format!("operator command: resume {}", which(service)),
-        Input::Health { service, ill: None } => format!("service {service} is healthy on this host"),
-        Input::Health { service, ill: Some(why) } => {
+        Input::Drain { service } => format!("operator command: drain {}", service_label(service)),
+        Input::Resume { service } => format!("operator command: resume {}", service_label(service)),
+        Input::Health { service, health_failure: None } => {
+            format!("service {service} is healthy on this host")
+        }
+        Input::Health { service, health_failure: Some(why) } => {
             format!("service {service} is unhealthy on this host: {}", Unhealthy::decode(why))
         }
-        Input::Sight(sight) if sight.unseen.is_empty() => "receiving delivery probes from all hosts".into(),
-        Input::Sight(sight) => {
-            let hosts: Vec<&str> = sight.unseen.keys().map(String::as_str).collect();
+        Input::Delivery(sight) if sight.missing.is_empty() => {
+            "receiving delivery probes from all hosts".into()
+        }
+        Input::Delivery(sight) => {
+            let hosts: Vec<&str> = sight.missing.keys().map(String::as_str).collect();
             format!("not receiving delivery probes from {} ({:?})", hosts.join(", "), sight.arrival)
         }
         Input::Weight(weight) => format!("operator command: set the weight to {weight}"),
@@ -166,29 +170,31 @@ fn describe(input: &Input) -> String {
         Input::Scanned(scan) => {
             format!("{} connections remain on slices that were handed over", scan.left.connections)
         }
-        Input::Listed { host, slices, .. } => {
+        Input::ConnectionsListed { host, slices, .. } => {
             format!("{host} sent its connection list for {} slices", total(slices))
         }
         Input::Link { up: true } => "the VIP interface has carrier and the rules are in place".into(),
         Input::Link { up: false } => "the VIP interface has no carrier, or the rules are not in place".into(),
         Input::Mac(mac) => format!("the VIP interface has MAC address {}", MacAddr(*mac)),
         Input::Frame => "the VIP interface received frames".into(),
-        Input::Reached(None) => "the state of this host's network path is unknown".into(),
-        Input::Reached(Some(true)) => "this host's network path is working".into(),
-        Input::Reached(Some(false)) => "this host's network path is down".into(),
+        Input::Reachability(None) => "the state of this host's network path is unknown".into(),
+        Input::Reachability(Some(true)) => "this host's network path is working".into(),
+        Input::Reachability(Some(false)) => "this host's network path is down".into(),
         Input::Renewed { .. } => "the kernel applied the lease renewal".into(),
-        Input::Findings(_) => "new results from the ARP and NDP probes".into(),
-        Input::Answered { by: None } => "no machine answers ARP or NDP for the VIPs".into(),
-        Input::Answered { by: Some(mac) } => format!("{} answers ARP or NDP for a VIP", MacAddr(*mac)),
+        Input::ProbeResults(_) => "new results from the ARP and NDP probes".into(),
+        Input::VipProbeReply { by: None } => "no machine answers ARP or NDP for the VIPs".into(),
+        Input::VipProbeReply { by: Some(mac) } => format!("{} answers ARP or NDP for a VIP", MacAddr(*mac)),
         Input::Extras { host, extras } => match extras.generation {
             Some(generation) => format!("{host} runs generation {} of the configuration", generation.number),
             None => format!("the generation of the configuration on {host} is unknown"),
         },
-        Input::More { host, more } => format!("{host} supports protocol {}", more.speaks),
+        Input::ReportExtension { host, more } => {
+            format!("{host} supports protocol {}", more.protocol_version)
+        }
     }
 }
 
-fn which(service: &Option<String>) -> &str {
+fn service_label(service: &Option<String>) -> &str {
     service.as_deref().unwrap_or("all services")
 }
 
@@ -197,7 +203,7 @@ fn total(slices: &Claims) -> u32 {
 }
 
 /// Summarises a report in a few words.
-fn word(report: &Report, stamp: Stamp) -> String {
+fn summarize_report(report: &Report, stamp: Stamp) -> String {
     let view = report.view.map_or_else(|| "no view".into(), |id| format!("view {id}"));
     let slices = total(&report.claims);
     format!("{:?}, {view}, {slices} slices (sequence {})", report.state, stamp.seq).to_lowercase()

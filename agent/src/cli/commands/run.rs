@@ -13,14 +13,14 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::daemon::{self, close_inherited};
 use crate::observe::events;
-use crate::observe::journal::{self, Entries, Journal};
+use crate::observe::journal::{self, Journal, JournalLayer};
 use crate::observe::log::Log;
 use crate::util::error::Result;
 use crate::util::priority;
 use crate::util::runtime::runtime;
 
 /// Maximum time to wait for the log to be flushed on exit.
-const LAST_LINES: Duration = Duration::from_secs(1);
+const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the agent until it exits.
 pub fn run(config: &Path, host: Option<&str>, record: Option<&Path>, run_dir: &Path) -> Result<()> {
@@ -32,7 +32,7 @@ pub fn run(config: &Path, host: Option<&str>, record: Option<&Path>, run_dir: &P
     // thread that shares a lock with it.
     let raised = priority::raise();
     let (log, journal) = open_log().map_err(cannot!("start the log"))?;
-    let _last_lines = LastLines(log.clone());
+    let _last_lines = LogFlushGuard(log.clone());
     start_log(&log, journal);
     if let Err(error) = raised {
         tracing::info!(
@@ -44,8 +44,8 @@ pub fn run(config: &Path, host: Option<&str>, record: Option<&Path>, run_dir: &P
 
 /// Opens the journal if systemd has connected standard error to it, and standard error otherwise.
 fn open_log() -> io::Result<(Log, bool)> {
-    match journal::has_stderr() {
-        true => Ok((Log::to(Journal::open()?)?, true)),
+    match journal::is_stderr_connected() {
+        true => Ok((Log::to_writer(Journal::open()?)?, true)),
         false => Ok((Log::to_stderr()?, false)),
     }
 }
@@ -65,7 +65,7 @@ fn start_log(log: &Log, journal: bool) {
     let filter =
         filter(&std::env::var("ONEMAC_LOG").unwrap_or_default()).with_target(events::JOURNAL, fields);
     if journal {
-        tracing_subscriber::registry().with(filter).with(Entries(log.clone())).init();
+        tracing_subscriber::registry().with(filter).with(JournalLayer(log.clone())).init();
     } else {
         let writer = log.clone();
         let lines = tracing_subscriber::fmt::layer()
@@ -85,11 +85,11 @@ fn start_log(log: &Log, journal: bool) {
 }
 
 /// Guard that flushes the log on drop, regardless of how the agent exits.
-struct LastLines(Log);
+struct LogFlushGuard(Log);
 
-impl Drop for LastLines {
+impl Drop for LogFlushGuard {
     fn drop(&mut self) {
-        self.0.finish(LAST_LINES);
+        self.0.finish(LOG_FLUSH_TIMEOUT);
     }
 }
 

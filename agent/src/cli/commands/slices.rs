@@ -13,13 +13,13 @@ const ROW: usize = 64;
 /// Line width at which the lists of ranges are wrapped.
 const WIDTH: usize = 100;
 /// Symbols used in the map, assigned to hosts in name order. Any remaining hosts share the last symbol.
-const SIGNS: &str = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789#";
+const SYMBOLS: &str = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789#";
 const MOVING: char = '*';
-const NOBODY: char = '.';
+const UNOWNED: char = '.';
 
 /// Runs `onemac slices`.
 pub fn slices(run_dir: &Path, json: bool) -> Result<()> {
-    let slices: Slices = inspect::ask(run_dir, "/slices")?;
+    let slices: Slices = inspect::query(run_dir, "/slices")?;
     if json {
         return print_json(&slices);
     }
@@ -35,9 +35,9 @@ fn text(service: &str, slices: &[Slice]) -> String {
             of.entry(owner).or_default().push(slice.slice);
         }
     }
-    let last = SIGNS.chars().last().unwrap_or(NOBODY);
+    let last = SYMBOLS.chars().last().unwrap_or(UNOWNED);
     let signs: BTreeMap<&str, char> =
-        of.keys().copied().zip(SIGNS.chars().chain(std::iter::repeat(last))).collect();
+        of.keys().copied().zip(SYMBOLS.chars().chain(std::iter::repeat(last))).collect();
     let width = of.keys().map(|host| host.len()).max().unwrap_or(0);
 
     let mut text = format!("service {service}, {} slices\n\n", slices.len());
@@ -45,25 +45,25 @@ fn text(service: &str, slices: &[Slice]) -> String {
         let share = mine.len() as f64 * 100.0 / slices.len() as f64;
         text += &format!("  {}  {host:width$}  {:>5}  {share:5.1} %\n", signs[host], mine.len());
     }
-    let moving: Vec<&Slice> = slices.iter().filter(|slice| moves(slice)).collect();
+    let moving: Vec<&Slice> = slices.iter().filter(|slice| is_moving(slice)).collect();
     let nobody = slices.iter().filter(|slice| slice.owner.is_none()).count();
-    for (sign, count, what) in [(MOVING, moving.len(), "moving"), (NOBODY, nobody, "no owner")] {
+    for (sign, count, what) in [(MOVING, moving.len(), "moving"), (UNOWNED, nobody, "no owner")] {
         if count > 0 {
             text += &format!("  {sign}  {what:width$}  {count:>5}\n");
         }
     }
     text += "\n";
     let sign = |slice: &Slice| match &slice.owner {
-        _ if moves(slice) => MOVING,
+        _ if is_moving(slice) => MOVING,
         Some(owner) => signs[owner.as_str()],
-        None => NOBODY,
+        None => UNOWNED,
     };
     for row in slices.chunks(ROW) {
         text += &format!("{:>6}  {}\n", row[0].slice, row.iter().map(sign).collect::<String>());
     }
     text += "\n";
     for (host, mine) in &of {
-        text += &folded(&format!("{host:width$}  "), &ranges(mine));
+        text += &wrap_with_label(&format!("{host:width$}  "), &ranges(mine));
     }
     for slice in moving {
         let by = match slice.claimed_by.as_slice() {
@@ -77,7 +77,7 @@ fn text(service: &str, slices: &[Slice]) -> String {
 }
 
 /// Returns whether the slice is being accepted by a host other than its owner, or is not yet accepted by any host.
-fn moves(slice: &Slice) -> bool {
+fn is_moving(slice: &Slice) -> bool {
     slice.owner.is_some() && (slice.claimed_by.len() != 1 || slice.claimed_by.first() != slice.owner.as_ref())
 }
 
@@ -95,9 +95,9 @@ fn ranges(numbers: &[u32]) -> Vec<String> {
 }
 
 /// Wraps `words` after `label`, aligning continuation lines with the first word.
-fn folded(label: &str, words: &[String]) -> String {
+fn wrap_with_label(label: &str, words: &[String]) -> String {
     let words = [&label[..label.len() - 1]].into_iter().chain(words.iter().map(String::as_str));
-    crate::util::names::folded(words, WIDTH, label.chars().count()).join("\n") + "\n"
+    crate::util::names::wrap_words(words, WIDTH, label.chars().count()).join("\n") + "\n"
 }
 
 #[cfg(test)]
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn wraps_long_lines() {
         let words: Vec<String> = (0..100).map(|n| format!("{}", n * 2)).collect();
-        let text = folded("ns1  ", &words);
+        let text = wrap_with_label("ns1  ", &words);
         assert!(text.lines().count() > 2 && text.lines().all(|line| line.len() <= WIDTH), "{text}");
         assert!(text.lines().skip(1).all(|line| line.starts_with("     ")), "{text}");
         assert_eq!(text.split_whitespace().skip(1).collect::<Vec<_>>(), words);

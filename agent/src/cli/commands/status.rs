@@ -7,15 +7,15 @@ use std::path::Path;
 
 use ratatui::termion;
 
-use super::inspect::{sorted_status, whole_status};
+use super::inspect::{full_status, sorted_status};
 use super::{admin, backend_table};
 use crate::config::setup;
-use crate::control::messages::{Host, Status, Warning, slices};
+use crate::control::messages::{Host, Status, Warning, format_slice_count};
 use crate::doctor;
 use crate::observe::conditions::{Unhealthy, codes, host_state};
-use crate::observe::summary::{Trouble, troubles, with_code};
+use crate::observe::summary::{WarningGroup, group_warnings, with_code};
 use crate::util::error::Result;
-use crate::util::names::{NAMES, folded, some};
+use crate::util::names::{MAX_NAMES, join_abbreviated, wrap_words};
 use crate::util::stdout::print_json;
 
 /// Width of a row in the host table when the output is a file or a pipe.
@@ -24,10 +24,10 @@ const WIDTH: usize = 120;
 /// Runs `onemac status`.
 pub fn status(run_dir: &Path, json: bool) -> Result<()> {
     if json {
-        return print_json(&whole_status(run_dir)?);
+        return print_json(&full_status(run_dir)?);
     }
     let mut status = sorted_status(run_dir)?;
-    let notes = of_servers(&status).into_iter();
+    let notes = local_server_warnings(&status).into_iter();
     status.notes.extend(notes.map(|note| note.code(&codes::service::SERVER_SETUP)));
     let screen = io::stdout().is_terminal().then(termion::terminal_size).and_then(io::Result::ok);
     print!(
@@ -45,16 +45,16 @@ struct Screen {
 }
 
 /// Returns warnings about server processes on this host, which the CLI can inspect but the agent may not be able to.
-fn of_servers(status: &Status) -> Vec<Warning> {
-    let definition = setup::load_definition(&status.program.config).ok();
-    let host = definition.as_ref().and_then(|definition| Some((definition, definition.host(&status.host)?)));
-    host.map_or(Vec::new(), |(definition, host)| doctor::servers(definition, host, Some(status.program.pid)))
+fn local_server_warnings(status: &Status) -> Vec<Warning> {
+    let config = setup::load_config(&status.process.config).ok();
+    let host = config.as_ref().and_then(|config| Some((config, config.host(&status.host)?)));
+    host.map_or(Vec::new(), |(config, host)| doctor::check_servers(config, host, Some(status.process.pid)))
 }
 
 fn text(s: &Status, screen: Option<Screen>) -> String {
     let mut parts = vec![heading(s), table(s, screen)];
-    let troubles = troubles(s);
-    let lines = |trouble: &Trouble| -> Vec<String> {
+    let troubles = group_warnings(s);
+    let lines = |trouble: &WarningGroup| -> Vec<String> {
         trouble.lines().map(|what| format!("! {what}")).chain([format!("  -> {}", trouble.remedy)]).collect()
     };
     let code = troubles.first().map(|trouble| &trouble.code).filter(|code| !code.is_empty());
@@ -65,26 +65,28 @@ fn text(s: &Status, screen: Option<Screen>) -> String {
     parts.extend(s.notes.iter().map(|note| {
         vec![format!("note: {}", with_code(&note.what, &note.code)), format!("  -> {}", note.advice)]
     }));
-    parts.push(figures(s));
+    parts.push(counters(s));
     parts.retain(|lines| !lines.is_empty());
     let lines = parts.join(&String::new());
     let lines = match screen {
-        Some(screen) => beginning(lines.iter().flat_map(|line| broken(line, screen.width)).collect(), screen),
+        Some(screen) => {
+            truncate_to_screen(lines.iter().flat_map(|line| wrap_line(line, screen.width)).collect(), screen)
+        }
         None => lines,
     };
     lines.into_iter().map(|line| line + "\n").collect()
 }
 
 /// Word-wraps a line that is too long. Table rows, recognised by their runs of spaces, are not wrapped.
-fn broken(line: &str, width: usize) -> Vec<String> {
+fn wrap_line(line: &str, width: usize) -> Vec<String> {
     if line.chars().count() <= width || line.trim_start().contains("  ") {
         return vec![line.into()];
     }
-    folded(line.split(' '), width, 5)
+    wrap_words(line.split(' '), width, 5)
 }
 
 /// Truncates the output to fit on the screen above the next prompt, and appends the number of omitted lines.
-fn beginning(lines: Vec<String>, Screen { width, height }: Screen) -> Vec<String> {
+fn truncate_to_screen(lines: Vec<String>, Screen { width, height }: Screen) -> Vec<String> {
     let rows = |line: &String| line.chars().count().div_ceil(width.max(1)).max(1);
     let room = height.saturating_sub(1);
     if lines.iter().map(rows).sum::<usize>() <= room {
@@ -103,7 +105,7 @@ fn beginning(lines: Vec<String>, Screen { width, height }: Screen) -> Vec<String
 fn heading(s: &Status) -> Vec<String> {
     let vips: Vec<String> = s.vips.iter().map(ToString::to_string).collect();
     vec![
-        format!("cluster {}  VIP {}  MAC {}", s.cluster, some(&vips), s.mac),
+        format!("cluster {}  VIP {}  MAC {}", s.cluster, join_abbreviated(&vips), s.mac),
         format!("host    {}  {}  {}  lease {} ms", s.host, s.state, membership(s), s.lease_ms),
     ]
 }
@@ -127,7 +129,7 @@ fn table(s: &Status, screen: Option<Screen>) -> Vec<String> {
         // clients.
         let is_heard = host.heard_ms.is_some_and(|ms| ms < s.expiry_ms);
         let state = if host.state == "gone" && is_heard { "isolated" } else { host_state(&host.state) };
-        let (weight, heard) = (host.weight, heard(host, &s.host));
+        let (weight, heard) = (host.weight, format_last_seen(host, &s.host));
         let start = format!("{mark} {:width$}  {state:8}  {weight:>6}  {heard:>9}  ", host.name);
         let room = screen.map_or(WIDTH, |screen| screen.width).saturating_sub(start.len());
         start + &shares(host, s.slices, room)
@@ -155,13 +157,13 @@ fn shares(host: &Host, all: u32, room: usize) -> String {
     }
     let mut groups: Vec<(&u32, &Vec<&String>)> = by_count.iter().rev().collect();
     // With few services, use the same order in every row. With many, list the largest shares first.
-    if host.slices.len() <= NAMES {
+    if host.slices.len() <= MAX_NAMES {
         groups.sort_by_key(|(_, services)| services[0]);
     }
     let share = |(count, services): (&u32, &Vec<&String>)| {
         let label = match host.slices.len() {
             0..=1 => String::new(),
-            2..=NAMES => format!(" {}", some(services)),
+            2..=MAX_NAMES => format!(" {}", join_abbreviated(services)),
             _ if services.len() == 1 => format!(" {}", services[0]),
             _ => format!(" {} services", services.len()),
         };
@@ -179,7 +181,7 @@ fn shares(host: &Host, all: u32, room: usize) -> String {
 }
 
 /// Formats the time since the last heartbeat from a host.
-pub fn heard(host: &Host, me: &str) -> String {
+pub fn format_last_seen(host: &Host, me: &str) -> String {
     match host.heard_ms {
         _ if host.name == me => "-".into(),
         None => "never".into(),
@@ -194,17 +196,26 @@ pub fn details(s: &Status) -> Vec<String> {
     // A joining host does not take over any slices yet.
     let moves = s.services.iter().filter(|service| service.unsettled > 0 && s.state != "joining");
     let moves = moves.map(|service| {
-        format!("service {}: handing over {} to or from {}", service.name, slices(service.unsettled), s.host)
+        format!(
+            "service {}: handing over {} to or from {}",
+            service.name,
+            format_slice_count(service.unsettled),
+            s.host
+        )
     });
     let of_host = |host: &Host| {
         let drained = match host.drained.len() {
             0 => None,
             all if all == s.services.len() => Some(format!("{} is drained (all services)", host.name)),
-            _ => Some(format!("{} is drained ({})", host.name, some(&host.drained))),
+            _ => Some(format!("{} is drained ({})", host.name, join_abbreviated(&host.drained))),
         };
         let left = (host.connections > 0).then(|| {
-            let of = format!("{} that it has handed over", slices(host.moving));
-            format!("{}: {}", host.name, admin::left(host.connections, &of, Some(host.oldest_s.into())))
+            let of = format!("{} that it has handed over", format_slice_count(host.moving));
+            format!(
+                "{}: {}",
+                host.name,
+                admin::format_connections_left(host.connections, &of, Some(host.oldest_s.into()))
+            )
         });
         drained.into_iter().chain(left)
     };
@@ -235,7 +246,7 @@ fn not_serving(s: &Status) -> Vec<String> {
                 tell(&service.name, &host.name, why);
             }
         }
-        if let Some(seconds) = service.held_out_s.filter(|_| service.owned == 0) {
+        if let Some(seconds) = service.held_down_s.filter(|_| service.owned == 0) {
             let why = match service.why.as_deref().map(Unhealthy::decode) == Some(Unhealthy::PreemptDelay) {
                 true => format!("`preempt_delay` expires in {seconds} s"),
                 false => format!("the health check is flapping; held down for another {seconds} s"),
@@ -245,7 +256,7 @@ fn not_serving(s: &Status) -> Vec<String> {
     }
     let line = |((host, why), services): ((String, String), Vec<&str>)| match services.len() {
         all if all > 1 && all == s.services.len() => format!("{host}: {why}"),
-        _ => format!("{} on {host}: {why}", some(&services)),
+        _ => format!("{} on {host}: {why}", join_abbreviated(&services)),
     };
     reasons.into_iter().map(line).collect()
 }
@@ -263,7 +274,7 @@ fn servers(s: &Status) -> Vec<String> {
     table.lines().map(str::to_owned).chain(by).collect()
 }
 
-fn figures(s: &Status) -> Vec<String> {
+fn counters(s: &Status) -> Vec<String> {
     let dropped =
         s.xdp_dropped.map(|n| format!("XDP {}: dropped {n} packets that belong to other hosts", s.xdp));
     let table = s.conntrack.filter(|table| table.count > 0);
@@ -275,7 +286,7 @@ fn figures(s: &Status) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::messages::{Problem, Service, Standing, example};
+    use crate::control::messages::{Problem, Service, ServiceEligibility, example};
     use crate::observe::conditions::{Condition, Failover};
 
     const SMALL: Screen = Screen { width: 80, height: 24 };
@@ -291,8 +302,12 @@ mod tests {
             for host in &mut status.hosts {
                 host.slices.insert(name.clone(), 341 + number % 5);
                 let why = format!("192.0.2.53:{}/tcp: connection refused (1 more failed)", 8000 + number);
-                let standing =
-                    Standing { eligible: true, healthy: false, why: Some(why.clone()), moving: None };
+                let standing = ServiceEligibility {
+                    eligible: true,
+                    healthy: false,
+                    why: Some(why.clone()),
+                    moving: None,
+                };
                 host.services.insert(name.clone(), standing);
                 let (service, host, failover) = (name.clone(), host.name.clone(), Failover::NoHealthyHost);
                 let condition = Condition::ServiceUnhealthy { service, host, reason: why, failover };

@@ -2,22 +2,22 @@
 
 use std::path::Path;
 
-use super::inspect::{ask, known_service};
+use super::inspect::{check_service_exists, query};
 use crate::control::messages::{Service, Status};
 use crate::util::error::{Failure, Result};
-use crate::util::names::some;
+use crate::util::names::join_abbreviated;
 
 /// Longest membership disagreement that a single host failing or starting can cause, in multiples of the expiry time.
-const EXPIRIES: u64 = 2;
+const MAX_DISAGREEMENT_EXPIRIES: u64 = 2;
 
 /// Prints whether this host is serving `service` (or any service, if `None`), and returns an error if it is not.
 pub fn check(run_dir: &Path, service: Option<&str>) -> Result<()> {
     // Monitoring systems read standard output, so print errors there too.
-    let status: Status = ask(run_dir, "/status").inspect_err(|why| println!("{why}"))?;
-    known_service(&status, service)?;
+    let status: Status = query(run_dir, "/status").inspect_err(|why| println!("{why}"))?;
+    check_service_exists(&status, service)?;
     let (line, code) = match verdict(&status, service) {
         Ok(line) => (line, Ok(())),
-        Err(line) => (line, Err(Failure::Told)),
+        Err(line) => (line, Err(Failure::AlreadyReported)),
     };
     println!("{line}");
     code
@@ -34,7 +34,7 @@ fn verdict(status: &Status, service: Option<&str>) -> std::result::Result<String
             Err(format!("{host} does not serve {what}: it is {}", s.state))
         }
         s if s.lease_ms == 0 => Err(format!("{host} does not serve {what}: its lease has expired")),
-        s if s.view.disagreed_ms > EXPIRIES * s.expiry_ms => Err(format!(
+        s if s.view.disagreed_ms > MAX_DISAGREEMENT_EXPIRIES * s.expiry_ms => Err(format!(
             "{host} has not agreed with the other hosts on the membership for {} ms",
             s.view.disagreed_ms
         )),
@@ -52,7 +52,10 @@ fn verdict(status: &Status, service: Option<&str>) -> std::result::Result<String
         }
         s => {
             let share = |service: &&Service| format!("{} {} of {}", service.name, service.owned, s.slices);
-            Ok(format!("{host} serves {} slices", some(&served.iter().map(share).collect::<Vec<_>>())))
+            Ok(format!(
+                "{host} serves {} slices",
+                join_abbreviated(&served.iter().map(share).collect::<Vec<_>>())
+            ))
         }
     }
 }

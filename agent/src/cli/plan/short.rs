@@ -4,24 +4,24 @@ use std::fmt::Write;
 
 use super::{Link, Plan};
 use crate::config::instance::names;
-use crate::util::names::some;
+use crate::util::names::join_abbreviated;
 
 impl Plan {
     /// Returns a summary of the interfaces, addresses and sysctls, and of what the rules do at each hook.
     pub fn to_short_text(&self) -> String {
         let slices = self.services.iter().map(|(name, owned)| format!("{name} {}", owned.len()));
-        let slices = some(&slices.collect::<Vec<_>>());
-        let (cluster, host, alive) = (&self.cluster, &self.host, some(&self.alive));
+        let slices = join_abbreviated(&slices.collect::<Vec<_>>());
+        let (cluster, host, alive) = (&self.cluster, &self.host, join_abbreviated(&self.alive));
         let mut text = format!("cluster    {cluster}, host {host}, assuming these hosts are up: {alive}\n");
         let mut row = |head: &str, what: &str| {
             let _ = writeln!(text, "{head:9}  {what}");
         };
         row("slices", &format!("{slices} (out of {})", self.slices));
-        row("interface", &device(&self.link));
-        row("", &some(&self.link.addresses));
+        row("interface", &describe_interface(&self.link));
+        row("", &join_abbreviated(&self.link.addresses));
         if let Some(gateway) = &self.gateway {
-            row("gateway", &device(gateway));
-            row("", &some(&gateway.addresses));
+            row("gateway", &describe_interface(gateway));
+            row("", &join_abbreviated(&gateway.addresses));
         }
         for (number, (service, by)) in self.forwarded_by.iter().enumerate() {
             row(if number == 0 { "forwarded" } else { "" }, &format!("{service}: {by}"));
@@ -51,7 +51,7 @@ impl Plan {
     }
 }
 
-fn device(link: &Link) -> String {
+fn describe_interface(link: &Link) -> String {
     format!("{} ({} on {}), MAC address {}", link.name, link.kind, link.on, link.mac)
 }
 
@@ -63,13 +63,13 @@ mod tests {
 
     #[test]
     fn short_plan_fits_on_one_screen() {
-        let definition =
+        let config =
             onemac_config::parse("first.yaml", include_str!("../../../../examples/first.yaml")).unwrap();
-        let host = &definition.hosts[0];
+        let host = &config.hosts[0];
         let secrets = Secrets::parse(&"0".repeat(64)).unwrap();
-        let alive = definition.hosts.iter().map(|host| host.name.clone()).collect();
+        let alive = config.hosts.iter().map(|host| host.name.clone()).collect();
         let text =
-            plan::plan(&definition, host, alive, setup::wanted(&definition, host, &secrets)).to_short_text();
+            plan::plan(&config, host, alive, setup::initial_state(&config, host, &secrets)).to_short_text();
         assert!(text.lines().count() < 24, "{text}");
         for words in [
             "default 256, dns 256, web 256 (out of 1024)",

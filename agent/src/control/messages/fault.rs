@@ -7,7 +7,7 @@ use crate::observe::conditions::{Code, codes};
 /// Subject of a fault that can affect many services, hosts or real servers at once. Clients use it to summarise such
 /// faults in one sentence (see [`crate::observe::summary`]).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct About {
+pub struct Subject {
     /// The affected service, if the fault is specific to one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
@@ -21,24 +21,24 @@ pub struct About {
     pub why: Option<String>,
 }
 
-impl About {
+impl Subject {
     /// Creates a subject for a service as a whole, on any host.
     pub fn service(name: &str, state: &str) -> Self {
-        About { service: Some(name.into()), on: None, state: state.into(), why: None }
+        Subject { service: Some(name.into()), on: None, state: state.into(), why: None }
     }
 
     /// Creates a subject for an entire host.
     pub fn host(name: &str, state: &str) -> Self {
-        About { service: None, on: Some(name.into()), state: state.into(), why: None }
+        Subject { service: None, on: Some(name.into()), state: state.into(), why: None }
     }
 
     /// Narrows the subject to one host or real server.
     pub fn on(self, place: &str) -> Self {
-        About { on: Some(place.into()), ..self }
+        Subject { on: Some(place.into()), ..self }
     }
 
-    pub fn because(self, why: Option<String>) -> Self {
-        About { why, ..self }
+    pub fn with_reason(self, why: Option<String>) -> Self {
+        Subject { why, ..self }
     }
 }
 
@@ -58,7 +58,7 @@ pub struct Problem {
     #[serde(default, skip_serializing_if = "is_false")]
     pub urgent: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub about: Option<About>,
+    pub about: Option<Subject>,
 }
 
 /// An entry of `warnings` or `notes` in the status. It has the same fields as [`Problem`], but the advice is serialised
@@ -75,7 +75,7 @@ pub struct Warning {
     #[serde(default, skip_serializing_if = "is_false")]
     pub urgent: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub about: Option<About>,
+    pub about: Option<Subject>,
     /// Services whose traffic is dropped by a firewall on this host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blocked_services: Vec<String>,
@@ -91,7 +91,7 @@ impl Problem {
     /// Sets the kind and, unless a code has already been set, the corresponding code.
     pub fn kind(self, kind: &str) -> Self {
         let classified =
-            if self.code == codes::host::OTHER.id { self.code(Code::of_kind(kind)) } else { self };
+            if self.code == codes::host::OTHER.id { self.code(Code::from_kind(kind)) } else { self };
         Problem { kind: kind.into(), ..classified }
     }
 

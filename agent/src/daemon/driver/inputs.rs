@@ -5,7 +5,7 @@ use futures_util::{FutureExt, Stream, StreamExt};
 use tokio::signal::unix::Signal;
 use tokio::sync::{mpsc, watch};
 
-use crate::control::server::Question;
+use crate::control::server::ControlRequest;
 use crate::daemon::signals::Signals;
 use crate::gossip::socket::{Datagram, Incoming};
 use crate::kernel::PathState;
@@ -28,17 +28,17 @@ pub struct Inputs {
 /// An event from another thread or task, or from outside the process.
 pub enum Notice {
     /// A message body received through chitchat.
-    Body(Vec<u8>),
+    GossipBody(Vec<u8>),
     /// A frame has arrived from some other machine. This is only sent while no messages are being received.
     Frame,
     /// State of the packet path: whether clients can reach this host, and through which interface.
     Path(PathState),
     Committed(Committed),
-    Question(Question),
+    Request(ControlRequest),
     /// SIGHUP was received.
     Hangup,
     /// SIGTERM or SIGINT was received.
-    End,
+    Terminate,
     /// A component that the agent cannot run without has stopped.
     Failed(Failure),
 }
@@ -49,7 +49,7 @@ pub struct NoticeSources {
     pub frames: mpsc::Receiver<()>,
     pub path: watch::Receiver<PathState>,
     pub commits: mpsc::UnboundedReceiver<Committed>,
-    pub questions: mpsc::Receiver<Question>,
+    pub questions: mpsc::Receiver<ControlRequest>,
     pub signals: Signals,
 }
 
@@ -72,14 +72,14 @@ impl NoticeSources {
             Notice::Failed(failed!("gossip has stopped: {why}"))
         });
         stream::select_all([
-            stream::poll_fn(move |cx| bodies.poll_recv(cx)).map(Notice::Body).boxed_local(),
+            stream::poll_fn(move |cx| bodies.poll_recv(cx)).map(Notice::GossipBody).boxed_local(),
             queue(frames).map(|()| Notice::Frame).boxed_local(),
             paths.boxed_local(),
             commits.chain(stream::iter([no_commits])).boxed_local(),
-            queue(questions).map(Notice::Question).boxed_local(),
+            queue(questions).map(Notice::Request).boxed_local(),
             caught(signals.hangup).map(|()| Notice::Hangup).boxed_local(),
-            caught(signals.terminate).map(|()| Notice::End).boxed_local(),
-            caught(signals.interrupt).map(|()| Notice::End).boxed_local(),
+            caught(signals.terminate).map(|()| Notice::Terminate).boxed_local(),
+            caught(signals.interrupt).map(|()| Notice::Terminate).boxed_local(),
             no_gossip.into_stream().boxed_local(),
         ])
     }

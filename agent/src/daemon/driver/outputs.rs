@@ -11,22 +11,22 @@ use crate::util::clock;
 
 impl Driver {
     /// Runs the work that follows every loop iteration.
-    pub(super) async fn follow_up(&mut self) {
+    pub(super) async fn finish_iteration(&mut self) {
         let Self { probes, context, agent, path, kernel, .. } = self;
-        let seen = probes.turn(clock::now(), context, agent, path, kernel);
+        let seen = probes.tick(clock::now(), context, agent, path, kernel);
         seen.into_iter().for_each(|input| self.handle(input));
         let now = self.now();
         self.probes.check_reachability(now, &self.context, &mut self.agent, &self.path, &self.kernel);
-        self.carry_out().await;
-        self.connections.scanner.consider(&self.agent);
-        self.keep_house();
-        self.transports.spread(clock::now()).await;
+        self.process_outputs().await;
+        self.connections.scanner.schedule_if_needed(&self.agent);
+        self.run_housekeeping();
+        self.transports.publish_if_stable(clock::now()).await;
         if self.requests.restart.is_due(clock::now(), self.agent.is_settled()) {
             self.restart().await;
         }
     }
 
-    pub(super) async fn carry_out(&mut self) {
+    pub(super) async fn process_outputs(&mut self) {
         while let Some(output) = self.agent.poll(clock::now()) {
             match output {
                 Output::Report(_, outgoing) => {
@@ -42,15 +42,15 @@ impl Driver {
                 Output::Command(host, id, command) => {
                     self.send_sealed(&host, &PeerMessage::Command { id, command })
                 }
-                Output::Answer(asker, said) => self.reply(asker, said),
+                Output::Reply(asker, said) => self.reply(asker, said),
                 Output::Edit(asker, edit) => self.edit(asker, &edit),
-                Output::InForce(sources) => self.follow_definition(sources).await,
-                Output::Kept => self.keep(),
+                Output::ConfigApplied(sources) => self.apply_config(sources).await,
+                Output::SavedStateChanged => self.persist_state(),
                 Output::Ignored(host) => tracing::warn!(
                     "ignoring heartbeats from {host}, which has this cluster's secret but is not in the configuration; \
                      add it to the config file and run `onemac apply`, or stop its agent"
                 ),
-                Output::Act(action) => self.act(action),
+                Output::Action(action) => self.act(action),
             }
         }
         self.files.record(&mut self.agent, &self.context);
@@ -63,49 +63,50 @@ impl Driver {
                 self.kernel.netfilter.renew(lease_until);
                 self.requests.restart.renewed = true;
             }
-            Action::AskForConnections { host, round, slices } => {
+            Action::RequestConnections { host, round, slices } => {
                 self.transports.send(&host, &PeerMessage::ListConnections { round, slices });
             }
             Action::SaveCheckpoint(checkpoint) => {
-                self.files.checkpoint.keep_within(self.context.definition.timing.heartbeat, checkpoint);
+                self.files.checkpoint.save_and_warn_if_slow(self.context.config.timing.heartbeat, checkpoint);
             }
-            Action::Note(event) => {
-                if let Event::Commanded { host: None, .. } = event {
-                    run_files::keep_decided(&self.agent, &self.context);
+            Action::EmitEvent(event) => {
+                if let Event::AdminChange { host: None, .. } = event {
+                    run_files::save_overrides(&self.agent, &self.context);
                 }
-                self.house.note(clock::now(), &event);
+                self.housekeeping.record_event(clock::now(), &event);
             }
-            Action::Publish { .. } | Action::DefinitionInForce(_) | Action::Stop => {}
+            Action::Publish { .. } | Action::ConfigApplied(_) | Action::Stop => {}
         }
     }
 
     fn apply(&mut self, change: Change) {
-        self.house.counts.asked(clock::now(), &change);
-        let mac_of = |host: &str| self.agent.mac_of(host);
-        let services = slice_states::services(&self.context.definition, &change.slices, &mac_of);
-        let elsewhere = self.connections.lists.elsewhere(&change.slices).copied().collect();
+        self.housekeeping.counts.commit_started(clock::now(), &change);
+        let mac_of = |host: &str| self.agent.peer_mac(host);
+        let services = slice_states::services(&self.context.config, &change.slices, &mac_of);
+        let elsewhere = self.connections.lists.remote_connections(&change.slices).copied().collect();
         self.kernel.netfilter.change(change.id, services, elsewhere, change.lease_until);
     }
 
     /// Notifies systemd and runs housekeeping when they are due. No separate timer is needed, because the core's
     /// deadlines wake the loop several times per second.
-    fn keep_house(&mut self) {
+    fn run_housekeeping(&mut self) {
         let (now, state) = (clock::now(), self.agent.state());
-        self.transports.frame_watch.look(now);
-        if self.house.systemd.due().is_some_and(|due| now >= due) {
-            let line = self.snapshot().line();
-            self.house.systemd.speak(now, line, state == HostState::Leaving);
+        self.transports.frame_watch.wake_if_silent(now);
+        if self.housekeeping.systemd.due().is_some_and(|due| now >= due) {
+            let line = self.snapshot().status_line();
+            self.housekeeping.systemd.notify(now, line, state == HostState::Leaving);
         }
-        if self.house.turn(now, &self.context, &self.kernel, state == HostState::Serving) {
-            self.transports.count_refused(now, &mut self.agent.frames);
-            self.files.checkpoint.settle();
+        if self.housekeeping.tick(now, &self.context, &self.kernel, state == HostState::Serving) {
+            self.transports.update_rejection_counts(now, &mut self.agent.frames);
+            self.files.checkpoint.retry_write();
         }
     }
 
     /// Returns whether the agent has left the cluster, or must exit before systemd kills it.
-    pub(super) fn ends(&self) -> bool {
+    pub(super) fn should_exit(&self) -> bool {
         let state = self.agent.state();
-        let is_late = state == HostState::Leaving && self.house.systemd.loses_patience(clock::now());
+        let is_late =
+            state == HostState::Leaving && self.housekeeping.systemd.is_stop_timeout_imminent(clock::now());
         if is_late {
             tracing::warn!(
                 "exiting now because systemd's stop timeout is about to expire; the remaining connections will break"

@@ -2,13 +2,13 @@
 
 use std::collections::HashMap;
 
-use onemac_decisions::agent::Asker;
-use onemac_decisions::refusal::Said;
+use onemac_decisions::agent::Requester;
+use onemac_decisions::refusal::CommandResult;
 
 use super::Driver;
 use crate::control::messages::CommandRequest;
-use crate::control::server::{Answer, Question};
-use crate::daemon::leaving::cost_of_leaving;
+use crate::control::server::{ControlRequest, ReplySender};
+use crate::daemon::leaving::quorum_loss_warning;
 use crate::daemon::restart::{self, Restart};
 use crate::daemon::status::Snapshot;
 use crate::gossip::peer_message::PeerMessage;
@@ -16,58 +16,60 @@ use crate::gossip::sealed::{self, Sealed};
 use crate::util::clock;
 
 /// Minimum protocol version that supports the directors' messages about real servers.
-const SPEAKS_OF_SERVERS: u8 = 8;
+const MIN_REAL_SERVER_PROTOCOL: u8 = 8;
 
 /// Operator requests that are waiting for a reply.
 #[derive(Default)]
 pub struct Requests {
     /// Reply channels of pending commands, keyed by the command ID that the agent assigned.
-    commands: HashMap<u64, Answer>,
+    commands: HashMap<u64, ReplySender>,
     pub restart: Restart,
 }
 
 impl Driver {
-    pub(super) async fn answer(&mut self, question: Question) {
+    pub(super) async fn handle_request(&mut self, question: ControlRequest) {
         match question {
-            Question::Backend(request, answer) => {
-                let said = self.real_servers.change(&self.context, request);
+            ControlRequest::Backend(request, answer) => {
+                let said = self.real_servers.apply_command(&self.context, request);
                 if said.is_ok() {
-                    let (message, peers) = (self.real_servers.message(), self.agent.definitions.peers());
+                    let (message, peers) = (self.real_servers.changes_message(), self.agent.configs.peers());
                     peers.values().for_each(|host| self.transports.send(host, &message));
                 }
                 drop(answer.send(said));
             }
-            Question::Command(CommandRequest { host, command }, answer) => {
+            ControlRequest::Command(CommandRequest { host, command }, answer) => {
                 let now = self.now();
-                self.requests.commands.insert(self.agent.command(now, host.as_deref(), command), answer);
+                self.requests
+                    .commands
+                    .insert(self.agent.submit_command(now, host.as_deref(), command), answer);
             }
-            Question::Reload(meant, answer) => {
+            ControlRequest::Reload(meant, answer) => {
                 let said = self.reload(meant);
-                self.carry_out().await;
+                self.process_outputs().await;
                 drop(answer.send(said));
             }
-            Question::Restart(answer) => match self.can_restart() {
+            ControlRequest::Restart(answer) => match self.can_restart() {
                 Ok(()) => self.requests.restart.check(&self.context, answer),
                 Err(why) => restart::refuse(answer, why),
             },
-            Question::Status(to) => drop(to.send(self.snapshot().status())),
-            Question::Slices(to) => drop(to.send(self.snapshot().slices())),
-            Question::Owner(client, port, service, to) => {
+            ControlRequest::Status(to) => drop(to.send(self.snapshot().status())),
+            ControlRequest::Slices(to) => drop(to.send(self.snapshot().slices())),
+            ControlRequest::Owner(client, port, service, to) => {
                 drop(to.send(self.snapshot().owner(client, port, service)));
             }
         }
     }
 
     /// Sends the result of a command to whoever issued it.
-    pub(super) fn reply(&mut self, asker: Asker, said: Said) {
+    pub(super) fn reply(&mut self, asker: Requester, said: CommandResult) {
         match asker {
-            Asker::Host(host, id) => {
+            Requester::Host(host, id) => {
                 self.send_sealed(
                     &host,
                     &PeerMessage::Reply { id, result: said.map_err(|why| why.to_string()) },
                 );
             }
-            Asker::Operator(id) => match (self.requests.commands.remove(&id), said) {
+            Requester::Operator(id) => match (self.requests.commands.remove(&id), said) {
                 (Some(answer), said) => drop(answer.send(said.map_err(Into::into))),
                 (None, Ok(said)) => {
                     tracing::info!("a returning host received the current configuration: {said}")
@@ -82,7 +84,7 @@ impl Driver {
     /// Sends a message that may contain a config. It is encrypted unless the host runs a release that cannot decrypt
     /// it. During a secret rotation the host may accept only one of our secrets, so one copy is sent per secret.
     pub(super) fn send_sealed(&self, host: &str, message: &PeerMessage) {
-        if self.agent.speaks(host) < sealed::PROTOCOL {
+        if self.agent.protocol_version(host) < sealed::PROTOCOL {
             return self.transports.send(host, message);
         }
         for sealed in self.context.secrets.frame_keys().iter().filter_map(|key| Sealed::new(message, key)) {
@@ -93,60 +95,61 @@ impl Driver {
     /// Starts a graceful shutdown in response to a signal.
     pub(super) fn leave(&mut self) {
         let now = self.now();
-        self.house.systemd.stopping(now, self.context.definition.timing.drain_timeout);
-        if let Some(cost) = cost_of_leaving(&self.agent.definitions, &self.agent.status(now)) {
+        self.housekeeping.systemd.stopping(now, self.context.config.timing.drain_timeout);
+        if let Some(cost) = quorum_loss_warning(&self.agent.configs, &self.agent.status(now)) {
             tracing::warn!("{}; to cancel the shutdown, run `onemac resume`; {}", cost.what, cost.advice);
         }
-        self.agent.leave(now, self.house.systemd.due().is_some());
+        self.agent.leave(now, self.housekeeping.systemd.due().is_some());
     }
 
     /// Sends all real server changes to the next host in the rotation.
-    pub(super) fn tell_next_host(&mut self) {
-        if let Some(host) = self.real_servers.next(self.agent.definitions.peers().into_values().collect()) {
-            self.transports.send(&host, &self.real_servers.message());
+    pub(super) fn sync_next_host(&mut self) {
+        if let Some(host) = self.real_servers.next_peer(self.agent.configs.peers().into_values().collect()) {
+            self.transports.send(&host, &self.real_servers.changes_message());
         }
     }
 
     /// Sends pending unsolicited messages to the other directors.
-    pub(super) fn tell_directors(&mut self) {
-        for message in self.real_servers.messages() {
-            let peers = self.agent.definitions.peers().into_values();
-            let directors = peers.filter(|host| self.agent.speaks(host) >= SPEAKS_OF_SERVERS);
+    pub(super) fn notify_directors(&mut self) {
+        for message in self.real_servers.take_messages() {
+            let peers = self.agent.configs.peers().into_values();
+            let directors =
+                peers.filter(|host| self.agent.protocol_version(host) >= MIN_REAL_SERVER_PROTOCOL);
             directors.for_each(|host| self.transports.send(&host, &message));
         }
     }
 
     /// Handles any message from another host other than a report.
-    pub(super) fn take_peer_message(&mut self, from: String, message: PeerMessage) {
+    pub(super) fn handle_peer_message(&mut self, from: String, message: PeerMessage) {
         let now = self.now();
         match message {
             PeerMessage::Command { id, command } => {
                 let told = format!("operator command forwarded by {from}: {command}");
-                match self.agent.take_command(now, from, id, command) {
+                match self.agent.handle_forwarded_command(now, from, id, command) {
                     true => tracing::info!("{told}"),
                     false => {
                         tracing::debug!("{told}; ignored, because it expired while this agent was stalled")
                     }
                 }
             }
-            PeerMessage::Reply { id, result } => self.agent.take_reply(&from, id, result),
+            PeerMessage::Reply { id, result } => self.agent.handle_reply(&from, id, result),
             PeerMessage::Sealed(sealed) => {
                 if let Some(message) =
                     self.context.secrets.frame_keys().iter().find_map(|key| sealed.open(key))
                 {
-                    self.take_peer_message(from, message);
+                    self.handle_peer_message(from, message);
                 }
             }
-            PeerMessage::Astray(astray) => self.real_servers.astray(astray),
-            PeerMessage::Shares(shares) => self.real_servers.shares(&from, shares),
-            PeerMessage::RealServers(changes) => self.real_servers.heard(&from, changes),
+            PeerMessage::PinnedConnections(astray) => self.real_servers.record_pinned(astray),
+            PeerMessage::Shares(shares) => self.real_servers.record_shares(&from, shares),
+            PeerMessage::RealServers(changes) => self.real_servers.merge_changes(&from, changes),
             PeerMessage::ListConnections { round, slices } => {
                 if self.connections.lists.request(&self.agent, now, from, round, slices) {
-                    self.connections.scanner.hurry();
+                    self.connections.scanner.expedite();
                 }
             }
             PeerMessage::Connections(list) => {
-                if let Some(input) = self.connections.listed(&self.context, &self.agent, from, list) {
+                if let Some(input) = self.connections.handle_list(&self.context, &self.agent, from, list) {
                     self.handle(input);
                 }
             }
@@ -154,8 +157,21 @@ impl Driver {
     }
 
     pub(super) fn snapshot(&self) -> Snapshot<'_> {
-        let Driver { agent, context, path, transports, probes, checks, real_servers, house, .. } = self;
-        let (now, scanner, xdp) = (clock::now(), &self.connections.scanner, self.kernel.xdp.tell());
-        Snapshot { now, context, agent, transports, scanner, checks, real_servers, house, probes, path, xdp }
+        let Driver { agent, context, path, transports, probes, checks, real_servers, housekeeping, .. } =
+            self;
+        let (now, scanner, xdp) = (clock::now(), &self.connections.scanner, self.kernel.xdp.status());
+        Snapshot {
+            now,
+            context,
+            agent,
+            transports,
+            scanner,
+            checks,
+            real_servers,
+            housekeeping,
+            probes,
+            path,
+            xdp,
+        }
     }
 }

@@ -4,20 +4,20 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_config::Definition;
-use onemac_core::sight::IpVersion;
+use onemac_config::ClusterConfig;
+use onemac_core::delivery::IpVersion;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::reachability::Traffic;
 use onemac_rules::MacAddr;
 
-use super::answers::{Heard, Here};
-use super::sockets::Own;
+use super::resolution::{ProbeContext, ReceivedFrame};
+use super::sockets::LocalAddresses;
 use super::targets::{self, Neighbours};
 use super::{Probes, tap, version_of};
 use crate::daemon::context::Context;
 use crate::gossip::probe;
-use crate::kernel::discovery::{asked, request};
+use crate::kernel::discovery::{parse_request, request};
 use crate::kernel::packet::PacketSocket;
 use crate::kernel::{Kernel, PathState};
 
@@ -43,16 +43,23 @@ impl Probes {
         path: &PathState,
         kernel: &Kernel,
     ) {
-        let definition = &context.definition;
-        self.update_targets(now, definition, agent, path, kernel);
+        let config = &context.config;
+        self.update_targets(now, config, agent, path, kernel);
         let is_due = agent.is_probing_due(now);
         if is_due {
-            self.answers.read(&Here { now, context, agent, path, own: &self.own, seen: &self.seen });
+            self.resolution.read(&ProbeContext {
+                now,
+                context,
+                agent,
+                path,
+                own: &self.own,
+                seen: &self.seen,
+            });
         }
-        for heard in self.answers.take_heard() {
+        for heard in self.resolution.take_received() {
             match heard {
-                Heard::Reply(address, mac) => agent.reachability.reply(now, address, mac.0),
-                Heard::PeerArp(host) => agent.heard_peer_by_arp(now, &host),
+                ReceivedFrame::Reply(address, mac) => agent.reachability.handle_reply(now, address, mac.0),
+                ReceivedFrame::PeerArp(host) => agent.handle_peer_arp(now, &host),
             }
         }
         if !is_due {
@@ -60,27 +67,27 @@ impl Probes {
         }
         for frame in self.prober.clients.iter().flat_map(tap::frames) {
             let source = frame.get(6..).and_then(|rest| rest.first_chunk().copied());
-            let source = source.filter(|mac| *mac != path.mac && !targets::is_host(definition, agent, *mac));
-            if let Some(traffic) = source.and_then(|mac| client_traffic(&frame, mac, definition, &self.own)) {
+            let source = source.filter(|mac| *mac != path.mac && !targets::is_host(config, agent, *mac));
+            if let Some(traffic) = source.and_then(|mac| client_traffic(&frame, mac, config, &self.own)) {
                 agent.reachability.observe(traffic);
             }
         }
         for probe in agent.probe(now) {
-            let own = self.own.address(version_of(&probe.target), &definition.vips);
+            let own = self.own.address(version_of(&probe.target), &config.vips);
             let from = own.map(|own| (MacAddr(path.mac), own));
-            self.answers.send(from.and_then(|from| request(from, probe.target, probe.mac.map(MacAddr))));
+            self.resolution.send(from.and_then(|from| request(from, probe.target, probe.mac.map(MacAddr))));
         }
         let is_wanted = agent.reachability.wants_traffic();
-        self.prober.clients.take_if(|socket| !is_wanted || !socket.is_on(path.index));
+        self.prober.clients.take_if(|socket| !is_wanted || !socket.is_bound_to(path.index));
         if is_wanted && self.prober.clients.is_none() {
-            self.prober.clients = tap::open_with_requests(path.index, definition.mac.octets()).ok();
+            self.prober.clients = tap::open_with_requests(path.index, config.mac.octets()).ok();
         }
     }
 
     fn update_targets(
         &mut self,
         now: Time,
-        definition: &Definition,
+        config: &ClusterConfig,
         agent: &mut Agent,
         path: &PathState,
         kernel: &Kernel,
@@ -89,33 +96,37 @@ impl Probes {
             return;
         }
         self.prober.next_update = now + UPDATE;
-        let mut routers = targets::routers(definition, kernel.way_back.next_hops());
+        let mut routers = targets::routers(config, kernel.return_path.next_hops());
         let mut neighbours = Vec::new();
         // Neighbours are only used for the self-check, which a single-host cluster never needs.
-        if definition.hosts.len() > 1 && agent.reachability.needs_neighbours() {
+        if config.hosts.len() > 1 && agent.reachability.needs_neighbours() {
             self.prober.neighbours.refresh(now, &path.name);
-            neighbours = self.prober.neighbours.outside(definition, agent);
+            neighbours = self.prober.neighbours.non_members(config, agent);
             neighbours.retain(|neighbour| !routers.contains(neighbour));
         }
-        let can_probe = |target: &IpAddr| {
-            path.carrier && self.own.address(version_of(target), &definition.vips).is_some()
-        };
+        let can_probe =
+            |target: &IpAddr| path.carrier && self.own.address(version_of(target), &config.vips).is_some();
         routers.retain(can_probe);
         neighbours.retain(can_probe);
         agent.reachability.set_targets(&routers, &neighbours);
         for version in IpVersion::BOTH {
             kernel
-                .way_back
+                .return_path
                 .set_cut_off(version, agent.reachability.is_cut_off(now, version == IpVersion::V6));
         }
     }
 }
 
 /// Classifies a frame that a client, or its router, has sent towards a VIP.
-fn client_traffic(frame: &[u8], source: [u8; 6], definition: &Definition, own: &Own) -> Option<Traffic> {
-    if let Some((_, target)) = asked(frame) {
+fn client_traffic(
+    frame: &[u8],
+    source: [u8; 6],
+    config: &ClusterConfig,
+    own: &LocalAddresses,
+) -> Option<Traffic> {
+    if let Some((_, target)) = parse_request(frame) {
         let traffic = if target.is_ipv4() { Traffic::Arp(source) } else { Traffic::Local(source) };
-        return definition.vips.contains(&target).then_some(traffic);
+        return config.vips.contains(&target).then_some(traffic);
     }
     let client = match frame.get(12..14)? {
         [0x08, 0x00] => IpAddr::from(*frame.get(26..)?.first_chunk::<4>()?),
@@ -123,5 +134,5 @@ fn client_traffic(frame: &[u8], source: [u8; 6], definition: &Definition, own: &
         _ => return None,
     };
     let traffic = if own.is_on_link(client) { Traffic::Local(source) } else { Traffic::Routed };
-    (frame.starts_with(&definition.mac.octets()) && !probe::is_one(frame)).then_some(traffic)
+    (frame.starts_with(&config.mac.octets()) && !probe::is_probe(frame)).then_some(traffic)
 }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use onemac_core::delivery::{Arrival, IpVersion, PerVersion};
 use onemac_core::node::{HostStatus, Status};
-use onemac_core::sight::{Arrival, IpVersion, PerVersion};
 use onemac_core::time::Time;
 
 use super::Probes;
-use super::seen::Loss;
-use crate::control::messages::{Problem, Sees};
+use super::history::Loss;
+use crate::control::messages::{ProbeAges, Problem};
 use crate::observe::warnings::Warnings;
 
 /// Key of the warning about intermittent packet loss.
@@ -23,8 +23,13 @@ impl Probes {
 
     /// Returns which hosts receive probes from which others. The row for `me` uses local data, and the other rows come
     /// from the hosts' reports.
-    pub fn sees(&self, now: Time, core: &Status, me: &str) -> BTreeMap<String, BTreeMap<String, Sees>> {
-        let versions = super::versions(&self.of.vips);
+    pub fn reception_matrix(
+        &self,
+        now: Time,
+        core: &Status,
+        me: &str,
+    ) -> BTreeMap<String, BTreeMap<String, ProbeAges>> {
+        let versions = super::versions(&self.config.vips);
         let sees = |by: &HostStatus, of: &HostStatus| {
             let seen_ms = match by.name == me {
                 true => self.seen_ms(now, &of.name),
@@ -32,9 +37,9 @@ impl Probes {
             };
             let told = |version| {
                 let counts = by.alive && of.alive && versions.contains(&version);
-                seen_ms.of(version).filter(|_| counts && by.report.sight.sees(&of.name, version))
+                seen_ms.get(version).filter(|_| counts && by.report.delivery.receives_from(&of.name, version))
             };
-            Sees { v4_ms: told(IpVersion::V4), v6_ms: told(IpVersion::V6) }
+            ProbeAges { v4_ms: told(IpVersion::V4), v6_ms: told(IpVersion::V6) }
         };
         let row = |by: &HostStatus| {
             let others = core.hosts.iter().filter(|of| of.name != by.name);
@@ -45,15 +50,17 @@ impl Probes {
 
     /// Returns problems for hosts that are not, or may not be, receiving client traffic.
     pub fn problems(&self, core: &Status) -> Vec<Problem> {
-        let port = self.of.port;
+        let port = self.config.port;
         let alive = || core.hosts.iter().filter(|host| host.alive);
         let sees_nobody = |by: &HostStatus, version| {
-            let lost = matches!(by.report.sight.arrival, Arrival::Unknown | Arrival::Nothing);
-            lost && alive().all(|of| of.name == by.name || !by.report.sight.sees(&of.name, version))
+            let lost = matches!(by.report.delivery.arrival, Arrival::Unknown | Arrival::Nothing);
+            lost && alive()
+                .all(|of| of.name == by.name || !by.report.delivery.receives_from(&of.name, version))
         };
         let nobody_is_reached = |version: &IpVersion| alive().all(|by| sees_nobody(by, *version));
         // If no host receives probes, no individual host is marked as having a delivery failure.
-        let nobody = alive().nth(1).is_some() && super::versions(&self.of.vips).iter().any(nobody_is_reached);
+        let nobody =
+            alive().nth(1).is_some() && super::versions(&self.config.vips).iter().any(nobody_is_reached);
         let nobody = nobody.then(|| {
             let what =
                 "no host receives the probes sent to the cluster MAC, so clients may be unable to reach the VIP";
@@ -63,14 +70,14 @@ impl Probes {
             Problem::new(what, advice).kind("unreached").urgent_if(true)
         });
         // A switch that has learned the cluster MAC on one port sends all traffic to that port.
-        let mut reached = alive().filter(|host| !host.report.blind);
+        let mut reached = alive().filter(|host| !host.report.no_delivery);
         let alone = match (reached.next(), reached.next()) {
             (Some(one), None) if alive().count() > 2 => Some(&one.name),
             _ => None,
         };
         let problem = |host: &HostStatus| {
             let name = &host.name;
-            let (what, advice) = match (host.report.blind, host.report.sight.arrival) {
+            let (what, advice) = match (host.report.no_delivery, host.report.delivery.arrival) {
                 (true, Arrival::Dropped) => (
                     format!(
                         "VIP traffic reaches {name}, but is dropped there before the firewall's input chain, or there is \
@@ -109,9 +116,9 @@ impl Probes {
     }
 
     /// Warns about intermittent packet loss, which gossip tolerates but which affects clients.
-    pub(super) fn tell_loss(&self, warnings: &Warnings) {
+    pub(super) fn warn_about_loss(&self, warnings: &Warnings) {
         // With a slower heartbeat, probes are sent less often than expected, so do not count any as lost.
-        let loss = self.seen.loss().filter(|_| self.of.heartbeat < self.seen.interval);
+        let loss = self.seen.loss().filter(|_| self.config.heartbeat < self.seen.interval);
         let where_to_look =
             "the cable, the switch port (including its MTU) and the NIC error counters (`ip -s link`)";
         let (what, advice) = match loss {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use onemac_core::sight::{IpVersion, PerVersion};
+use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::time::Time;
 use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
@@ -21,7 +21,7 @@ use crate::observe::warnings::Warnings;
 /// Key of the warning raised when a socket cannot be opened.
 const WARNING: &str = "probes";
 /// Delay before retrying after a socket could not be opened.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of probes read per tick. This is more than all hosts send between two ticks, and any excess is read
 /// on the next tick.
 const READ_MAX: usize = 64;
@@ -30,7 +30,7 @@ const READ_MAX: usize = 64;
 const ETHERNET: usize = 14;
 const FRAME_MAX: usize = 9000;
 /// Interval at which the host's own addresses are refreshed.
-const ADDRESSES: Duration = Duration::from_secs(10);
+const ADDRESS_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Sockets bound to the first VIP of each IP version.
 #[derive(Default)]
@@ -57,7 +57,7 @@ impl Sockets {
                     warnings.clear(WARNING);
                 }
                 Err(error) => {
-                    self.next_try = now + AGAIN;
+                    self.next_try = now + RETRY_INTERVAL;
                     warnings.raise(
                         WARNING,
                         format!("cannot listen for delivery probes on {at}: {error}"),
@@ -113,7 +113,7 @@ fn subnets_of(interfaces: [&str; 2]) -> Vec<IpNet> {
 
 /// The host's own addresses on the service interface.
 #[derive(Default)]
-pub(super) struct Own {
+pub(super) struct LocalAddresses {
     /// The addresses, and the interface's MTU in bytes (0 if unknown).
     found: Arc<Mutex<(PerVersion<Vec<IpAddr>>, usize)>>,
     /// The subnets of the interface and of the VIPs.
@@ -122,20 +122,20 @@ pub(super) struct Own {
     next: Time,
 }
 
-impl Own {
+impl LocalAddresses {
     /// Periodically refreshes the addresses. This runs on another thread because the kernel may be slow to respond.
-    pub(super) fn follow(&mut self, now: Time, device: &str) {
+    pub(super) fn refresh(&mut self, now: Time, device: &str) {
         if now < self.next && self.of == device {
             return;
         }
-        (self.next, self.of) = (now + ADDRESSES, device.to_owned());
+        (self.next, self.of) = (now + ADDRESS_REFRESH_INTERVAL, device.to_owned());
         let (found, subnets, device) =
             (Arc::clone(&self.found), Arc::clone(&self.subnets), device.to_owned());
         tokio::task::spawn_blocking(move || {
-            let present = subnets_of([&device, &crate::config::instance::names().shared]);
+            let present = subnets_of([&device, &crate::config::instance::names().vip_interface]);
             *subnets.lock() = present;
             let read = std::fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok();
-            let (v4, mut v6): (Vec<_>, Vec<_>) = addresses::of(Some(&device)).partition(IpAddr::is_ipv4);
+            let (v4, mut v6): (Vec<_>, Vec<_>) = addresses::list(Some(&device)).partition(IpAddr::is_ipv4);
             v6.sort_by_key(|address| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()));
             let (found, mtu) = &mut *found.lock();
             *mtu = read.and_then(|text| text.trim().parse().ok()).unwrap_or(0);
@@ -162,6 +162,6 @@ impl Own {
 
     /// Returns a local address of the given IP version that is not a VIP.
     pub(super) fn address(&self, version: IpVersion, vips: &[IpAddr]) -> Option<IpAddr> {
-        self.found.lock().0.of(version).iter().find(|address| !vips.contains(address)).copied()
+        self.found.lock().0.get(version).iter().find(|address| !vips.contains(address)).copied()
     }
 }

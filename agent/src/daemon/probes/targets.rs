@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use onemac_config::{Definition, ServerAddress};
+use onemac_config::{ClusterConfig, ServerAddress};
 use onemac_core::node::Node;
 use onemac_core::time::Time;
 use parking_lot::Mutex;
@@ -35,37 +35,37 @@ impl Neighbours {
         tokio::task::spawn_blocking(move || {
             let table = std::fs::read_to_string("/proc/net/arp").unwrap_or_default();
             // On-link clients of the VIPs appear as neighbours of the VIP interface.
-            *entries.lock() = parse(&table, [&interface, &crate::config::instance::names().shared]);
+            *entries.lock() = parse(&table, [&interface, &crate::config::instance::names().vip_interface]);
         });
     }
 
     /// Returns the neighbours that are not part of the cluster.
-    pub(super) fn outside(&self, definition: &Definition, node: &Node) -> Vec<IpAddr> {
+    pub(super) fn non_members(&self, config: &ClusterConfig, node: &Node) -> Vec<IpAddr> {
         let entries = self.entries.lock();
-        let outside = entries.iter().filter(|(_, mac)| !is_host(definition, node, *mac));
+        let outside = entries.iter().filter(|(_, mac)| !is_host(config, node, *mac));
         let addresses = outside.map(|(address, _)| IpAddr::from(*address));
-        addresses.filter(|address| !is_member(definition, *address)).take(NEIGHBOURS_MAX).collect()
+        addresses.filter(|address| !is_member(config, *address)).take(NEIGHBOURS_MAX).collect()
     }
 }
 
 /// Whether a MAC address belongs to another host of the cluster.
-pub(super) fn is_host(definition: &Definition, node: &Node, mac: [u8; 6]) -> bool {
-    definition.hosts.iter().any(|host| node.mac_of(&host.name) == Some(mac))
+pub(super) fn is_host(config: &ClusterConfig, node: &Node, mac: [u8; 6]) -> bool {
+    config.hosts.iter().any(|host| node.peer_mac(&host.name) == Some(mac))
 }
 
 /// Returns whether an address belongs to a host or a real server, or is a VIP. Such a machine may fail together with a
 /// host, or sit behind the same broken link, so its replies say nothing about the path to the clients.
-fn is_member(definition: &Definition, address: IpAddr) -> bool {
-    let backends = definition.services.iter().filter_map(|service| service.backends.as_ref());
+fn is_member(config: &ClusterConfig, address: IpAddr) -> bool {
+    let backends = config.services.iter().filter_map(|service| service.backends.as_ref());
     let mut servers = backends.flat_map(|backends| &backends.servers);
-    definition.vips.contains(&address)
-        || definition.hosts.iter().any(|host| host.gossip.ip() == address)
+    config.vips.contains(&address)
+        || config.hosts.iter().any(|host| host.gossip.ip() == address)
         || servers.any(|server| server.address == ServerAddress::Ip(address))
 }
 
 /// Returns the next hops that are not part of the cluster, without duplicates.
-pub(super) fn routers(definition: &Definition, mut next_hops: Vec<IpAddr>) -> Vec<IpAddr> {
-    next_hops.retain(|address| !is_member(definition, *address));
+pub(super) fn routers(config: &ClusterConfig, mut next_hops: Vec<IpAddr>) -> Vec<IpAddr> {
+    next_hops.retain(|address| !is_member(config, *address));
     next_hops.sort_unstable();
     next_hops.dedup();
     next_hops
@@ -105,8 +105,8 @@ mod tests {
     fn next_hops_inside_the_cluster_are_not_probed() {
         let text = "{ cluster: c, secret_file: s, vips: [192.0.2.53],
             hosts: [{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }] }";
-        let definition = onemac_config::parse("", text).unwrap();
+        let config = onemac_config::parse("", text).unwrap();
         let hops = [1, 11, 53, 1].map(|n| IpAddr::from([192, 0, 2, n]));
-        assert_eq!(routers(&definition, hops.to_vec()), hops[..1]);
+        assert_eq!(routers(&config, hops.to_vec()), hops[..1]);
     }
 }

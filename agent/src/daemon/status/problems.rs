@@ -62,7 +62,7 @@ impl Detector<'_> {
         match &self.core.hold {
             Some(
                 HoldReason::Unconfirmed { hosts }
-                | HoldReason::Definition { hosts }
+                | HoldReason::Config { hosts }
                 | HoldReason::Secret { hosts }
                 | HoldReason::Version { hosts }
                 | HoldReason::Listening { missing: hosts }
@@ -74,7 +74,7 @@ impl Detector<'_> {
 
     /// Returns how long a host can go without a heartbeat before it is considered down.
     fn expiry(&self) -> Duration {
-        setup::timing(&self.snapshot.context.definition).expiry()
+        setup::timing(&self.snapshot.context.config).expiry()
     }
 }
 

@@ -51,15 +51,15 @@ impl Lab {
         lab
     }
 
-    fn answers(&self, server: &str, at: &str, way: Way, patience: Duration) -> bool {
+    fn responds(&self, server: &str, at: &str, path: ProbePath, patience: Duration) -> bool {
         let key = ("web".to_owned(), server.to_owned());
-        let question = Question { key, server: server.parse().unwrap(), at: at.parse().unwrap(), way };
-        let ask = || Ok(ask(if_nametoindex("far")?, None, &[question], patience)?);
+        let question = Probe { key, server: server.parse().unwrap(), at: at.parse().unwrap(), path };
+        let ask = || Ok(probe_servers(if_nametoindex("far")?, None, &[question], patience)?);
         self.director.within(ask).unwrap().len() == 1
     }
 
     /// Asserts that the server eventually replies, and that it stops replying after the `undo` commands.
-    fn needs(&self, (server, at, way): (&str, &str, Way), undo: &[&str], redo: &[&str]) {
+    fn assert_requires(&self, (server, at, way): (&str, &str, ProbePath), undo: &[&str], redo: &[&str]) {
         let within = |commands: &[&str]| {
             self.server
                 .within(|| {
@@ -68,10 +68,10 @@ impl Lab {
                 })
                 .unwrap();
         };
-        assert!(self.answers(server, at, way, Duration::from_secs(20)), "{way:?} to {server}");
+        assert!(self.responds(server, at, way, Duration::from_secs(20)), "{way:?} to {server}");
         within(undo);
         assert!(
-            !self.answers(server, at, way, Duration::from_millis(500)),
+            !self.responds(server, at, way, Duration::from_millis(500)),
             "{way:?} to {server} after {undo:?}"
         );
         within(redo);
@@ -88,7 +88,7 @@ fn hold_vips(how: &str) {
 }
 
 /// Decapsulates packets from `socket` by skipping the outer IP header, if present, and another `behind` bytes.
-fn unwrap_all(socket: Socket, behind: usize, with_header: bool) {
+fn spawn_decapsulator(socket: Socket, behind: usize, with_header: bool) {
     thread::spawn(move || {
         let to = mac_of(if_nametoindex(END).unwrap()).unwrap().unwrap();
         let device = PacketSocket::open(if_nametoindex("end1").unwrap(), libc::ETH_P_ALL as u16).unwrap();
@@ -111,10 +111,10 @@ fn probe_succeeds_only_if_server_is_fully_configured() {
     let ends = || {
         for (domain, ipip) in [(Domain::IPV4, libc::IPPROTO_IPIP), (Domain::IPV6, libc::IPPROTO_IPV6)] {
             let raw = |protocol| Socket::new(domain, Type::RAW, Some(Protocol::from(protocol)));
-            unwrap_all(raw(ipip)?, 0, domain == Domain::IPV4);
-            unwrap_all(raw(libc::IPPROTO_GRE)?, 4, domain == Domain::IPV4);
+            spawn_decapsulator(raw(ipip)?, 0, domain == Domain::IPV4);
+            spawn_decapsulator(raw(libc::IPPROTO_GRE)?, 4, domain == Domain::IPV4);
         }
-        unwrap_all(UdpSocket::bind(("::", GUE))?.into(), 4, false);
+        spawn_decapsulator(UdpSocket::bind(("::", GUE))?.into(), 4, false);
         Ok(())
     };
     lab.server.within(ends).unwrap();
@@ -123,12 +123,15 @@ fn probe_succeeds_only_if_server_is_fully_configured() {
         (format!("addr del 192.0.2.53/32 dev {END}"), format!("addr del 2001:db8::53/128 dev {END}"));
     let (add4, add6) = (drop4.replace("del", "add"), drop6.replace("del", "add") + " nodad");
     for tunnel in [Tunnel::Ipip, Tunnel::Gre, Tunnel::Gue { port: GUE }] {
-        let way = Way::Wrapped(tunnel);
-        lab.needs(("10.0.0.2", "192.0.2.53:80", way), &[&drop4], &[&add4]);
-        lab.needs(("2001:db8:1::2", "[2001:db8::53]:80", way), &[&drop6], &[&add6]);
+        let way = ProbePath::Tunnelled(tunnel);
+        lab.assert_requires(("10.0.0.2", "192.0.2.53:80", way), &[&drop4], &[&add4]);
+        lab.assert_requires(("2001:db8:1::2", "[2001:db8::53]:80", way), &[&drop6], &[&add6]);
     }
-    let nobody = Way::Wrapped(Tunnel::Gue { port: 1 });
-    assert!(!lab.answers("10.0.0.2", "192.0.2.53:80", nobody, Duration::from_millis(500)), "no tunnel's end");
+    let nobody = ProbePath::Tunnelled(Tunnel::Gue { port: 1 });
+    assert!(
+        !lab.responds("10.0.0.2", "192.0.2.53:80", nobody, Duration::from_millis(500)),
+        "no tunnel's end"
+    );
 
     // The server's replies to clients return through the director only if that is its gateway.
     lab.server
@@ -143,6 +146,6 @@ fn probe_succeeds_only_if_server_is_fully_configured() {
         ("2001:db8:1::2", "[2001:db8:1::2]:80", "100::8", ["2001:db8:1::1", "2001:db8:1::3"]),
     ] {
         let [right, wrong] = gateway.map(|gateway| format!("route replace default via {gateway}"));
-        lab.needs((server, at, Way::Routed(client.parse().unwrap())), &[&wrong], &[&right]);
+        lab.assert_requires((server, at, ProbePath::Routed(client.parse().unwrap())), &[&wrong], &[&right]);
     }
 }

@@ -13,10 +13,10 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 use onemac_core::time::Time;
 use onemac_rules::netlink::{Commits, Error, Netfilter as Rules, Renewed};
-use onemac_rules::{HERE, Lease, Renewal, Wanted};
+use onemac_rules::{DesiredState, LOCAL_PRIORITY, Lease, Renewal};
 use parking_lot::Mutex;
 
-use super::watch::ask_for_check;
+use super::watch::queue_check;
 use super::{Request, Shared};
 use crate::util::clock;
 use crate::util::priority;
@@ -31,14 +31,14 @@ const DISCARD: u16 = 9;
 
 /// A handle to the lease thread. Clones refer to the same thread.
 #[derive(Clone)]
-pub(super) struct Keeper {
-    terms: Arc<Mutex<Terms>>,
+pub(super) struct LeaseHandle {
+    terms: Arc<Mutex<DesiredLease>>,
     calls: mpsc::Sender<Call>,
 }
 
 /// The desired lease state, shared with the thread.
 #[derive(Default)]
-struct Terms {
+struct DesiredLease {
     /// Time until which the kernel may accept traffic, according to the core's latest decision.
     until: Option<Time>,
     /// How to renew the lease for the current rules, or `None` while they are not installed.
@@ -51,55 +51,62 @@ struct Terms {
 
 pub(super) enum Call {
     /// The desired lease state has changed.
-    Look,
+    Update,
     /// Reply once the kernel has the desired lease.
-    Settle(mpsc::Sender<Result<(), Error>>),
+    Flush(mpsc::Sender<Result<(), Error>>),
 }
 
-impl Keeper {
+impl LeaseHandle {
     /// Starts the thread. The rules must already be installed, with a lease that lasts until `until`.
     pub(super) fn start(
-        wanted: &Wanted,
+        wanted: &DesiredState,
         until: Option<Time>,
         commits: Commits,
         shared: Shared,
         requests: mpsc::Sender<Request>,
     ) -> Result<Self, Error> {
-        let terms = Terms { until, renewal: Some(wanted.into()), ..Terms::default() };
+        let terms = DesiredLease { until, renewal: Some(wanted.into()), ..DesiredLease::default() };
         let terms = Arc::new(Mutex::new(terms));
         let (calls, inbox) = mpsc::channel();
         let (opened, open) = mpsc::channel();
         let (its_terms, table) = (Arc::clone(&terms), wanted.table);
         let serve = move || {
-            priority::go_first();
-            let rules = match Rules::beside(commits) {
-                Ok(rules) => rules.named(table),
+            priority::raise_above_other_threads();
+            let rules = match Rules::open_shared(commits) {
+                Ok(rules) => rules.with_table_name(table),
                 Err(error) => return drop(opened.send(Err(error))),
             };
             let _ = opened.send(Ok(()));
             let (terms, clock_offset) = (its_terms, clock_offset());
-            let lease =
-                LeaseThread { rules, terms, shared, requests, stands: true, commits: 0, clock_offset };
+            let lease = LeaseThread {
+                rules,
+                terms,
+                shared,
+                requests,
+                may_have_lease: true,
+                commits: 0,
+                clock_offset,
+            };
             lease.serve(&inbox);
         };
         thread::Builder::new().name("lease".into()).spawn(serve).map_err(Error::Open)?;
         open.recv().unwrap_or(Ok(()))?;
-        Ok(Keeper { terms, calls })
+        Ok(LeaseHandle { terms, calls })
     }
 
     /// Sets the time until which the kernel accepts traffic. `None` revokes the lease immediately.
-    pub(super) fn keep(&self, until: Option<Time>) {
+    pub(super) fn set_deadline(&self, until: Option<Time>) {
         if std::mem::replace(&mut self.terms.lock().until, until) != until {
-            let _ = self.calls.send(Call::Look);
+            let _ = self.calls.send(Call::Update);
         }
     }
 
     /// Records that the rules were reinstalled for `wanted`, or that the installation failed if it is `None`.
-    pub(super) fn installed(&self, wanted: Option<&Wanted>) {
+    pub(super) fn installed(&self, wanted: Option<&DesiredState>) {
         let mut terms = self.terms.lock();
         (terms.renewal, terms.installs) = (wanted.map(Renewal::from), terms.installs + 1);
         if terms.renewal.is_some() {
-            let _ = self.calls.send(Call::Look);
+            let _ = self.calls.send(Call::Update);
         }
     }
 
@@ -109,32 +116,32 @@ impl Keeper {
     }
 
     /// Requests a [`Request::Renewed`] notification after the next renewal.
-    pub(super) fn tell_once(&self) {
+    pub(super) fn notify_on_next_renewal(&self) {
         self.terms.lock().awaited = true;
     }
 
     /// Blocks until the kernel has the desired lease.
-    pub(super) fn settle(&self) -> Result<(), Error> {
+    pub(super) fn flush(&self) -> Result<(), Error> {
         let (done, answer) = mpsc::channel();
-        let _ = self.calls.send(Call::Settle(done));
+        let _ = self.calls.send(Call::Flush(done));
         // If the thread has exited, it cannot renew the lease either.
         answer.recv().unwrap_or(Ok(()))
     }
 
     /// Returns the remainder of the desired lease, as both a timeout and a wall-clock deadline.
     pub(super) fn lease(&self) -> Option<Lease> {
-        left_until(self.terms.lock().until?)
+        remaining_lease(self.terms.lock().until?)
     }
 }
 
 /// State of the lease thread.
 struct LeaseThread {
     rules: Rules,
-    terms: Arc<Mutex<Terms>>,
+    terms: Arc<Mutex<DesiredLease>>,
     shared: Shared,
     requests: mpsc::Sender<Request>,
     /// Whether the kernel may currently have a lease.
-    stands: bool,
+    may_have_lease: bool,
     /// Number of consecutive renewals that needed a transaction.
     commits: u32,
     /// Wall clock minus monotonic clock at the last renewal, in nanoseconds.
@@ -146,12 +153,12 @@ impl LeaseThread {
         while let Ok(first) = calls.recv() {
             // One renewal covers all earlier calls.
             let waits = |call| match call {
-                Call::Settle(answer) => Some(answer),
-                Call::Look => None,
+                Call::Flush(answer) => Some(answer),
+                Call::Update => None,
             };
             let waiting = std::iter::once(first).chain(calls.try_iter()).filter_map(waits).last();
             let installs = self.terms.lock().installs;
-            match (self.look(), waiting) {
+            match (self.reconcile(), waiting) {
                 (outcome, Some(answer)) => drop(answer.send(outcome)),
                 (Ok(()), None) => {}
                 (Err(error), None) => drop(self.requests.send(Request::Repair { error, installs })),
@@ -160,7 +167,7 @@ impl LeaseThread {
     }
 
     /// Applies the desired lease to the kernel.
-    fn look(&mut self) -> Result<(), Error> {
+    fn reconcile(&mut self) -> Result<(), Error> {
         let (until, renewal, installs) = {
             let terms = self.terms.lock();
             (terms.until, terms.renewal.clone(), terms.installs)
@@ -169,24 +176,24 @@ impl LeaseThread {
         let Some(renewal) = renewal else {
             // The macvlan interface is down. Fix the rules first, because renewing the lease would let incorrect rules
             // keep accepting traffic.
-            ask_for_check(&self.requests, &self.shared.news);
+            queue_check(&self.requests, &self.shared.check_queued);
             return Ok(());
         };
-        let Some((lease, until)) = until.and_then(|until| Some((left_until(until)?, until))) else {
-            if std::mem::take(&mut self.stands) {
-                self.rules.drop_lease().inspect_err(|_| self.stands = true)?;
+        let Some((lease, until)) = until.and_then(|until| Some((remaining_lease(until)?, until))) else {
+            if std::mem::take(&mut self.may_have_lease) {
+                self.rules.drop_lease().inspect_err(|_| self.may_have_lease = true)?;
             }
             return Ok(());
         };
-        self.stands = true;
+        self.may_have_lease = true;
         let longest = renewal.longest_lease;
         match self.rules.extend(Renewal { lease: Some(lease), ..renewal.clone() }) {
             Ok(renewed) => {
-                self.shared.renewed.store((until - lease.early(longest)).0, Ordering::Release);
-                self.tell_how(renewed, &renewal.device);
-                if let Some(vip) = renewal.awake_at {
+                self.shared.renewed.store((until - lease.early_expiry(longest)).0, Ordering::Release);
+                self.warn_if_using_transactions(renewed, &renewal.interface);
+                if let Some(vip) = renewal.keepalive_vip {
                     // Without this packet, local clients are sent to other hosts.
-                    let _ = say_awake(vip);
+                    let _ = signal_alive(vip);
                 }
                 if std::mem::take(&mut self.terms.lock().awaited) {
                     let _ = self.requests.send(Request::Renewed);
@@ -194,7 +201,7 @@ impl LeaseThread {
                 Ok(())
             }
             // No repair is needed. The rules are unchanged, and no packets arrive while the interface is down.
-            Err(error @ Error::DeviceDown { .. }) => {
+            Err(error @ Error::InterfaceDown { .. }) => {
                 let advice = "this host serves no clients until the interface is up";
                 self.shared.warnings.raise(RENEWAL, error.to_string(), advice);
                 Ok(())
@@ -213,7 +220,7 @@ impl LeaseThread {
 
     /// Warns if many consecutive renewals needed a transaction. An occasional one is normal, for example when the wall
     /// clock is set or a lease is shortened.
-    fn tell_how(&mut self, renewed: Renewed, device: &str) {
+    fn warn_if_using_transactions(&mut self, renewed: Renewed, device: &str) {
         self.commits = if renewed == Renewed::ByCommit { self.commits + 1 } else { 0 };
         if self.commits < COMMITS {
             return self.shared.warnings.clear(RENEWAL);
@@ -241,14 +248,14 @@ impl LeaseThread {
 
 /// Signals to the rules for local clients that the agent is alive, by sending a host-local packet with a special
 /// priority.
-fn say_awake(vip: IpAddr) -> io::Result<()> {
+fn signal_alive(vip: IpAddr) -> io::Result<()> {
     let socket = crate::kernel::addresses::socket_for(vip)?;
-    setsockopt(&socket, sockopt::Priority, &HERE.cast_signed())?;
+    setsockopt(&socket, sockopt::Priority, &LOCAL_PRIORITY.cast_signed())?;
     socket.send_to(&[], (vip, DISCARD)).map(drop)
 }
 
 /// Returns the remainder of a lease as both a timeout and a wall-clock deadline, or `None` if it has expired.
-pub(super) fn left_until(until: Time) -> Option<Lease> {
+pub(super) fn remaining_lease(until: Time) -> Option<Lease> {
     // Read the clocks in this order, so that a delay between the two reads can only shorten the lease.
     let unix_ns = clock::unix_ns();
     let left = until.since(clock::now());

@@ -10,15 +10,17 @@ use onemac_core::node::Sources;
 use onemac_core::time::Time;
 use onemac_rules::model::Ruleset;
 use onemac_rules::netlink::{Error, Netfilter as Rules};
-use onemac_rules::{ELSEWHERE_MAX, Forward, Lease, Service, SliceState, Token, Wanted, ruleset};
-use tokio::sync::mpsc as answers;
+use onemac_rules::{
+    DesiredState, Forward, Lease, MAX_REMOTE_CONNECTIONS, Service, SliceState, Token, ruleset,
+};
+use tokio::sync::mpsc as async_mpsc;
 
-use super::lease::{self, Keeper};
+use super::lease::{self, LeaseHandle};
 use super::watch::{Watch, unwatched};
 use super::{Committed, Leftover, Request, RulesState, Shared, Traces};
-use crate::kernel::cut;
-use crate::kernel::xdp::Sieve;
-use crate::observe::events::{Kind, News};
+use crate::kernel::connection_reset;
+use crate::kernel::xdp::XdpFilter;
+use crate::observe::events::{Kind, NewEvent};
 use crate::util::clock;
 use crate::util::priority;
 use crate::util::random;
@@ -34,41 +36,42 @@ const MANY_SLICES: usize = 16_384;
 /// State of the netfilter thread.
 pub(super) struct State {
     rules: Rules,
-    wanted: Wanted,
-    /// The subset of [`Wanted::elsewhere`] to keep after the next lease renewal. The other entries must remain until
+    wanted: DesiredState,
+    /// The subset of [`DesiredState::remote_connections`] to keep after the next lease renewal. The other entries must remain until
     /// then, for packets that the kernel is already processing in the successor state.
     stays: Option<BTreeSet<(IpAddr, u16)>>,
     /// When tracing of delivery probes started, and when it was last requested.
     traced: Option<(Time, Time)>,
-    pub(super) lease: Keeper,
+    pub(super) lease: LeaseHandle,
     pub(super) watch: Option<Watch>,
     /// Why the kernel rejected the desired rules. If set, the installed rules differ from them.
     refused: Option<String>,
     repairs: u64,
     shared: Shared,
-    sieve: Sieve,
+    sieve: XdpFilter,
 }
 
 impl State {
     pub(super) fn open(
-        mut wanted: Wanted,
+        mut wanted: DesiredState,
         take_over: bool,
         shared: Shared,
-        mut sieve: Sieve,
+        mut sieve: XdpFilter,
         requests: mpsc::Sender<Request>,
     ) -> std::result::Result<(Self, Leftover), Error> {
-        let mut rules = Rules::open()?.named(wanted.table);
+        let mut rules = Rules::open()?.with_table_name(wanted.table);
         let left = if take_over { rules.read_back()? } else { None };
         let mut leftover = Leftover::default();
         let left_lease = left.as_ref().and_then(|left| left.lease);
         // Reuse the token only if the lease is active. Otherwise another process may know it, for example from a saved
         // ruleset loaded at boot.
-        let token = left.as_ref().filter(|left| left.lease.and_then(end_of).is_some());
+        let token = left.as_ref().filter(|left| left.lease.and_then(lease_expiry).is_some());
         wanted.token = token.and_then(|left| left.token).unwrap_or_else(random_token);
         if let Some(mut left) = left {
             left.services.retain(|name, _| wanted.services.iter().any(|s| s.name == *name));
-            leftover = Leftover { services: left.services.clone(), lease_until: left.lease.and_then(end_of) };
-            wanted.elsewhere = left.elsewhere;
+            leftover =
+                Leftover { services: left.services.clone(), lease_until: left.lease.and_then(lease_expiry) };
+            wanted.remote_connections = left.elsewhere;
             if let Some(probes) = &mut wanted.probes {
                 probes.hosts = left.hosts;
             }
@@ -77,7 +80,7 @@ impl State {
                 // This agent does not know the previous agent's connection lists or relay targets.
                 for state in service.slices.values_mut() {
                     *state = match *state {
-                        SliceState::Heir => SliceState::Shared,
+                        SliceState::Successor => SliceState::Shared,
                         SliceState::Relaying(_) => SliceState::Moving,
                         other => other,
                     };
@@ -85,15 +88,15 @@ impl State {
             }
         }
         let lease_until = leftover.lease_until;
-        let stays = Some(BTreeSet::new()).filter(|_| !wanted.elsewhere.is_empty());
+        let stays = Some(BTreeSet::new()).filter(|_| !wanted.remote_connections.is_empty());
         // Leave the rules untouched if they already match.
         if left_lease.is_none() || !rules.verify(&ruleset(&wanted))?.is_empty() {
-            let lease = lease_until.and_then(lease::left_until);
-            let ruleset = ruleset(&Wanted { lease, ..wanted.clone() });
-            rules.install_in_portions(&ruleset)?;
+            let lease = lease_until.and_then(lease::remaining_lease);
+            let ruleset = ruleset(&DesiredState { lease, ..wanted.clone() });
+            rules.install_in_batches(&ruleset)?;
         }
-        sieve.follow(&wanted);
-        let lease = Keeper::start(&wanted, lease_until, rules.commits(), shared.clone(), requests)?;
+        sieve.sync(&wanted);
+        let lease = LeaseHandle::start(&wanted, lease_until, rules.commits(), shared.clone(), requests)?;
         let (traced, watch, refused) = (None, None, None);
         let state = State { rules, wanted, stays, traced, lease, watch, refused, repairs: 0, shared, sieve };
         state.await_renewal();
@@ -103,7 +106,7 @@ impl State {
     pub(super) fn serve(
         &mut self,
         inbox: &mpsc::Receiver<Request>,
-        committed: &answers::UnboundedSender<Committed>,
+        committed: &async_mpsc::UnboundedSender<Committed>,
     ) {
         // Set the priority only now. Otherwise the lease thread would inherit it and might lack permission to raise its
         // own.
@@ -117,14 +120,16 @@ impl State {
                     let _ = committed.send(Committed { change, ok });
                 }
                 Request::Rebase { wanted, sources, done } => drop(done.send(self.rebase(*wanted, &sources))),
-                Request::Inside(devices) => self.turn(|wanted| wanted.inside = devices),
+                Request::InternalInterfaces(devices) => {
+                    self.update_rules(|wanted| wanted.internal_interfaces = devices)
+                }
                 // Skip this request if a later one supersedes it. Every real server health check can trigger one.
-                Request::Forward(_) if is_forwarded_anew(&queue) => {}
+                Request::Forward(_) if is_forward_superseded(&queue) => {}
                 // The configuration may have changed since the request was sent.
                 Request::Forward(forwards) => {
-                    self.turn(|wanted| wanted.forwards = kept(forwards, &wanted.forwards));
+                    self.update_rules(|wanted| wanted.forwards = merge_forwards(forwards, &wanted.forwards));
                 }
-                Request::ProbesOf(hosts) => {
+                Request::AllowProbesFrom(hosts) => {
                     let from = self.wanted.clone();
                     // Keep the hosts that the previous agent knew about.
                     let known = self.wanted.probes.as_mut().map(|probes| &mut probes.hosts);
@@ -133,20 +138,20 @@ impl State {
                         self.write(&from);
                     }
                 }
-                Request::Probed { trace, done } => drop(done.send(self.probed(trace))),
+                Request::ProbeCounters { trace, done } => drop(done.send(self.probed(trace))),
                 Request::Finish { done } => drop(done.send(())),
                 Request::Renewed => self.renewed(),
                 // Ignore the error if the rules have been reinstalled since.
                 Request::Repair { installs, .. } if installs != self.lease.installs() => {}
                 Request::Repair { error, .. } => drop(self.repair(&error)),
                 Request::Check { done } => {
-                    self.shared.news.store(false, Ordering::Release);
+                    self.shared.check_queued.store(false, Ordering::Release);
                     self.check();
                     if let Some(done) = done {
                         self.traced.take_if(|(_, asked)| clock::now().since(*asked) >= TRACED);
                         self.trace(self.traced.is_some());
-                        self.judge_misdirected();
-                        let not_routed = self.rules.not_routed(&self.wanted).unwrap_or_default();
+                        self.check_misdirected();
+                        let not_routed = self.rules.unrouted_destinations(&self.wanted).unwrap_or_default();
                         let _ = done.send(RulesState {
                             refused: self.refused.clone(),
                             repairs: self.repairs,
@@ -156,23 +161,23 @@ impl State {
                 }
                 Request::Open { done } => drop(done.send(self.open_gate())),
                 Request::Remove { done } => {
-                    self.lease.keep(None);
-                    let _ = self.lease.settle();
+                    self.lease.set_deadline(None);
+                    let _ = self.lease.flush();
                     return drop(done.send(self.rules.remove()));
                 }
             }
         }
     }
 
-    fn rebase(&mut self, mut wanted: Wanted, sources: &Sources) -> bool {
+    fn rebase(&mut self, mut wanted: DesiredState, sources: &Sources) -> bool {
         for service in &mut wanted.services {
             service.slices = inherited(&self.wanted.services, service, sources.get(&service.name));
         }
-        wanted.elsewhere = std::mem::take(&mut self.wanted.elsewhere);
+        wanted.remote_connections = std::mem::take(&mut self.wanted.remote_connections);
         (wanted.token, wanted.just_moved) = (self.wanted.token, self.wanted.just_moved);
-        wanted.inside = std::mem::take(&mut self.wanted.inside);
+        wanted.internal_interfaces = std::mem::take(&mut self.wanted.internal_interfaces);
         // The current forwards have more up-to-date real server state than the configuration.
-        wanted.forwards = kept(std::mem::take(&mut self.wanted.forwards), &wanted.forwards);
+        wanted.forwards = merge_forwards(std::mem::take(&mut self.wanted.forwards), &wanted.forwards);
         if let Some((new, old)) = wanted.probes.as_mut().zip(self.wanted.probes.take()) {
             (new.hosts, new.traced) = (old.hosts, old.traced);
         }
@@ -180,30 +185,31 @@ impl State {
         take_priority_for(&self.wanted);
         // The agent's event loop waits for this. Every commit is followed by a check, so the rules are read back right
         // afterwards.
-        self.put(Rules::replace)
+        self.install_with(Rules::replace)
     }
 
     fn change(&mut self, services: Vec<Service>, elsewhere: BTreeSet<(IpAddr, u16)>) -> bool {
         let from = self.wanted.clone();
-        (self.wanted.services, self.wanted.elsewhere) = (services, elsewhere);
+        (self.wanted.services, self.wanted.remote_connections) = (services, elsewhere);
         self.wanted.just_moved =
             !self.wanted.moves_connections() && (from.just_moved || from.moves_connections());
         self.stays = None;
         // If the lease is being revoked, apply that first, since it stops this host from accepting anything.
         if self.refused.is_none()
             && self.lease.lease().is_none()
-            && let Err(error) = self.lease.settle()
+            && let Err(error) = self.lease.flush()
         {
             return self.repair(&error);
         }
-        let both: BTreeSet<_> = self.wanted.elsewhere.union(&from.elsewhere).copied().collect();
-        if both.len() > self.wanted.elsewhere.len() && both.len() <= ELSEWHERE_MAX {
-            self.stays = Some(std::mem::replace(&mut self.wanted.elsewhere, both));
+        let both: BTreeSet<_> =
+            self.wanted.remote_connections.union(&from.remote_connections).copied().collect();
+        if both.len() > self.wanted.remote_connections.len() && both.len() <= MAX_REMOTE_CONNECTIONS {
+            self.stays = Some(std::mem::replace(&mut self.wanted.remote_connections, both));
         }
         let done = self.write(&from);
         // Other hosts start accepting only after this change is reported, so reset the connections first.
-        for service in cut::given_up(&from.services, &self.wanted.services) {
-            match cut::cut(&self.wanted, service) {
+        for service in connection_reset::services_to_reset(&from.services, &self.wanted.services) {
+            match connection_reset::reset_connections(&self.wanted, service) {
                 Ok(0) => {}
                 Ok(count) => tracing::info!(
                     "closed {count} connections of service {}, which this host no longer serves",
@@ -227,7 +233,7 @@ impl State {
             self.traced = Some((self.traced.map_or(now, |(since, _)| since), now));
         }
         let traced_for = self.traced.map_or(Duration::ZERO, |(since, _)| clock::now().since(since));
-        Some(Traces { probed: self.rules.probed().ok()?, traced_for })
+        Some(Traces { probed: self.rules.probe_arrivals().ok()?, traced_for })
     }
 
     /// Adds or removes the chain that traces delivery probes.
@@ -240,23 +246,23 @@ impl State {
     }
 
     /// Updates the kernel's set elements from the previous desired state to the current one.
-    fn write(&mut self, from: &Wanted) -> bool {
-        let done = self.carry_out(|rules, wanted| rules.change(from, wanted).map(|()| true));
+    fn write(&mut self, from: &DesiredState) -> bool {
+        let done = self.apply(|rules, wanted| rules.change(from, wanted).map(|()| true));
         self.await_renewal();
         done
     }
 
     /// Modifies the desired rules and applies only the difference to the kernel. Slice states are kept.
-    fn turn(&mut self, change: impl FnOnce(&mut Wanted)) {
+    fn update_rules(&mut self, change: impl FnOnce(&mut DesiredState)) {
         let from = ruleset(&self.wanted);
         change(&mut self.wanted);
-        self.carry_out(|rules, wanted| rules.turn(&from, &ruleset(wanted)));
+        self.apply(|rules, wanted| rules.update(&from, &ruleset(wanted)));
     }
 
     /// Uses `act` to update the kernel to the desired rules. Falls back to a full installation if `act` cannot do so.
-    fn carry_out(
+    fn apply(
         &mut self,
-        act: impl FnOnce(&mut Rules, &Wanted) -> std::result::Result<bool, Error>,
+        act: impl FnOnce(&mut Rules, &DesiredState) -> std::result::Result<bool, Error>,
     ) -> bool {
         if self.refused.is_some() {
             return self.install();
@@ -264,7 +270,7 @@ impl State {
         self.sieve.prepare(&self.wanted);
         match unwatched(self.watch.as_ref(), || act(&mut self.rules, &self.wanted)) {
             Ok(true) => {
-                self.sieve.follow(&self.wanted);
+                self.sieve.sync(&self.wanted);
                 true
             }
             Ok(false) => self.install(),
@@ -274,8 +280,8 @@ impl State {
 
     /// Requests a notification of the next renewal if there will be work to do after it.
     fn await_renewal(&self) {
-        if self.stays.is_some() || self.wanted.just_moved || self.sieve.is_there() {
-            self.lease.tell_once();
+        if self.stays.is_some() || self.wanted.just_moved || self.sieve.is_loaded() {
+            self.lease.notify_on_next_renewal();
         }
     }
 
@@ -283,7 +289,8 @@ impl State {
         self.sieve.renew(self.wanted.longest_lease);
         if self.stays.is_some() || self.wanted.just_moved {
             let from = self.wanted.clone();
-            self.wanted.elsewhere = self.stays.take().unwrap_or_else(|| from.elsewhere.clone());
+            self.wanted.remote_connections =
+                self.stays.take().unwrap_or_else(|| from.remote_connections.clone());
             self.wanted.just_moved = false;
             self.write(&from);
         }
@@ -295,17 +302,17 @@ impl State {
             self.install();
             return;
         }
-        if !self.rules.disturbed().unwrap_or(true) {
+        if !self.rules.needs_verification().unwrap_or(true) {
             return;
         }
         self.shared.foreign.store(true, Ordering::Release);
-        if self.rules.are_gone().unwrap_or(false) {
+        if self.rules.rules_missing().unwrap_or(false) {
             // Without the secondary fence, the host would accept every client and the switch would learn the cluster
             // MAC. With the fence, the interfaces can stay up and keep their IPv6 addresses.
-            let is_shut = !self.shared.gate.is_fenced() && self.shared.gate.shut().is_ok();
+            let is_shut = !self.shared.gate.is_fenced() && self.shared.gate.take_down().is_ok();
             self.repaired("another program removed onemac's nftables rules; the agent restores them");
             if self.reinstall() && is_shut && self.shared.gate.open().is_err() {
-                self.shared.turned.notify_one();
+                self.shared.state_changed.notify_one();
             }
             return;
         }
@@ -321,15 +328,15 @@ impl State {
             }
             // Other processes are committing continuously. That does not mean our rules have changed, and they will be
             // checked again.
-            Err(Error::Unsteady { .. }) => {}
+            Err(Error::ConcurrentModification { .. }) => {}
             Err(error) => drop(self.repair(&error)),
         }
     }
 
     /// Warns about machines that send client packets to this host's own MAC address, so that the other hosts never
     /// receive them.
-    fn judge_misdirected(&mut self) {
-        let Ok(mut senders) = self.rules.misdirecting() else { return };
+    fn check_misdirected(&mut self) {
+        let Ok(mut senders) = self.rules.misdirected_senders() else { return };
         // Ignore cluster hosts, which relay packets for slices that are being handed over.
         senders.retain(|mac| self.wanted.probes.as_ref().is_none_or(|probes| !probes.hosts.contains(mac)));
         let Some(first) = senders.first() else {
@@ -351,7 +358,7 @@ impl State {
     }
 
     fn repaired(&self, what: impl Into<String>) {
-        self.shared.warnings.events().tell(News::warning(Kind::Repaired, what));
+        self.shared.warnings.events().emit(NewEvent::warning(Kind::Repaired, what));
     }
 
     /// Reinstalls everything, because the kernel state is unknown after a failure.
@@ -366,17 +373,17 @@ impl State {
         // machine could read it.
         self.wanted.token = random_token();
         let done = self.install();
-        self.shared.turned.notify_one();
+        self.shared.state_changed.notify_one();
         done
     }
 
     /// Installs the desired rules, or takes the macvlan interface down if that fails.
     fn install(&mut self) -> bool {
-        self.put(Rules::install_in_portions)
+        self.install_with(Rules::install_in_batches)
     }
 
-    fn put(&mut self, how: fn(&mut Rules, &Ruleset) -> std::result::Result<(), Error>) -> bool {
-        let wanted = Wanted { lease: self.lease.lease(), ..self.wanted.clone() };
+    fn install_with(&mut self, how: fn(&mut Rules, &Ruleset) -> std::result::Result<(), Error>) -> bool {
+        let wanted = DesiredState { lease: self.lease.lease(), ..self.wanted.clone() };
         self.sieve.prepare(&self.wanted);
         let outcome = unwatched(self.watch.as_ref(), || how(&mut self.rules, &ruleset(&wanted)));
         let refused = outcome.err().map(|error| error.to_string());
@@ -392,7 +399,7 @@ impl State {
                 );
             }
         } else {
-            self.sieve.follow(&self.wanted);
+            self.sieve.sync(&self.wanted);
         }
         let what = refused.as_ref().map(|why| format!("cannot install the nftables rules: {why}"));
         let advice =
@@ -400,7 +407,7 @@ impl State {
         self.shared.warnings.set("rules", what, advice);
         self.refused = refused;
         if turns {
-            self.shared.turned.notify_one();
+            self.shared.state_changed.notify_one();
         }
         self.refused.is_none()
     }
@@ -415,17 +422,17 @@ impl State {
 
 /// Drops this thread to normal priority if the desired ruleset is large, so that it cannot starve the agent's event
 /// loop or the servers for seconds.
-fn take_priority_for(wanted: &Wanted) {
+fn take_priority_for(wanted: &DesiredState) {
     // If the agent has no real-time priority or cannot regain it, the thread continues without it.
     let _ = match wanted.services.len() * wanted.slices as usize > MANY_SLICES {
-        true => onemac_checks::take_ordinary_priority(),
+        true => onemac_checks::drop_realtime_priority(),
         false => priority::raise(),
     };
 }
 
 /// Returns the expiry time, on the protocol clock, of a lease found in the kernel. This is the earlier of the kernel's
 /// timeout and the wall-clock deadline.
-fn end_of(lease: Lease) -> Option<Time> {
+fn lease_expiry(lease: Lease) -> Option<Time> {
     // Read the clocks in this order, so that a delay between the two reads can only shorten the lease.
     let now = clock::now();
     let by_wall = Duration::from_nanos(lease.deadline_unix_ns.saturating_sub(clock::unix_ns()));
@@ -444,13 +451,13 @@ fn random_token() -> Token {
 
 /// Returns whether the queue has another real server update before the next slice change. Updates after that change do
 /// not count, because newly acquired slices need the servers that were current at the time.
-fn is_forwarded_anew(queue: &VecDeque<Request>) -> bool {
+fn is_forward_superseded(queue: &VecDeque<Request>) -> bool {
     let mut soon = queue.iter().take_while(|request| !matches!(request, Request::Change { .. }));
     soon.any(|request| matches!(request, Request::Forward(_)))
 }
 
 /// Returns the `wanted` forwards, substituting the entry from `known` wherever the service and method match.
-fn kept(mut known: Vec<Forward>, wanted: &[Forward]) -> Vec<Forward> {
+fn merge_forwards(mut known: Vec<Forward>, wanted: &[Forward]) -> Vec<Forward> {
     let same = |a: &Forward, b: &Forward| a.service == b.service && a.method == b.method;
     let one = |wanted: &Forward| match known.iter().position(|known| same(known, wanted)) {
         Some(place) => known.swap_remove(place),
@@ -472,7 +479,7 @@ fn inherited(
     match (former, &others[..]) {
         (None, [one]) => {
             let listed_no_more = |state: SliceState| match state {
-                SliceState::Heir => SliceState::Shared,
+                SliceState::Successor => SliceState::Shared,
                 other => other,
             };
             one.slices.iter().map(|(slice, state)| (*slice, listed_no_more(*state))).collect()
@@ -497,9 +504,9 @@ mod tests {
         let forward = || Request::Forward(Vec::new());
         let renewed = || Request::Renewed;
         let change = || Request::Change { change: 1, services: Vec::new(), elsewhere: BTreeSet::new() };
-        assert!(is_forwarded_anew(&[renewed(), forward()].into()));
-        assert!(!is_forwarded_anew(&[renewed()].into()));
-        assert!(!is_forwarded_anew(&[change(), forward()].into()));
+        assert!(is_forward_superseded(&[renewed(), forward()].into()));
+        assert!(!is_forward_superseded(&[renewed()].into()));
+        assert!(!is_forward_superseded(&[change(), forward()].into()));
     }
 
     /// Simulates a host that has just become the last survivor and takes over all slices of all services.
@@ -510,18 +517,18 @@ mod tests {
         let service = |n: u16, slices| Service {
             ports: Some(vec![(onemac_rules::Protocol::Tcp, 1000 + n)]),
             slices,
-            ..Service::everything(&format!("s{n}"), true)
+            ..Service::catch_all(&format!("s{n}"), true)
         };
-        let rest = || Service::everything("default", true);
+        let rest = || Service::catch_all("default", true);
         let services: Vec<Service> = (0..8).map(|n| service(n, BTreeMap::new())).chain([rest()]).collect();
-        let mut state = opened(Wanted { slices: 4096, services, ..wanted() });
+        let mut state = opened(DesiredState { slices: 4096, services, ..wanted() });
         let (keeper, renewed) = (state.lease.clone(), state.shared.renewed.clone());
         let (done, ended) = mpsc::channel::<()>();
         let renewing = std::thread::spawn(move || {
             let mut renewals = 0;
             while ended.try_recv() == Err(mpsc::TryRecvError::Empty) {
-                keeper.keep(Some(clock::now() + Duration::from_secs(60)));
-                keeper.settle().unwrap();
+                keeper.set_deadline(Some(clock::now() + Duration::from_secs(60)));
+                keeper.flush().unwrap();
                 renewals += u32::from(renewed.swap(0, Ordering::AcqRel) > 0);
                 // Sleep so that the higher-priority lease thread does not starve the thread that changes the slices.
                 std::thread::sleep(Duration::from_millis(10));
@@ -540,15 +547,15 @@ mod tests {
     #[ignore = "needs root"]
     fn retrying_rejected_change_does_not_report_false_success() {
         let service = |own: &[u32]| {
-            let mut service = Service::everything("default", true);
+            let mut service = Service::catch_all("default", true);
             service.slices = own.iter().map(|&slice| (slice, SliceState::Own)).collect();
             vec![service]
         };
-        let mut state = opened(Wanted { services: service(&[]), ..wanted() });
-        state.lease.keep(Some(clock::now() + Duration::from_secs(60)));
+        let mut state = opened(DesiredState { services: service(&[]), ..wanted() });
+        state.lease.set_deadline(Some(clock::now() + Duration::from_secs(60)));
         assert!(state.change(service(&[1, 2]), BTreeSet::new()));
         // Exceed a kernel limit to provoke a rejection.
-        let many: BTreeSet<(IpAddr, u16)> = (0..=ELSEWHERE_MAX as u32)
+        let many: BTreeSet<(IpAddr, u16)> = (0..=MAX_REMOTE_CONNECTIONS as u32)
             .map(|n| (IpAddr::from((0x0a00_0000 + n).to_be_bytes()), 4000))
             .collect();
         assert!(!state.change(service(&[1]), many.clone()));
@@ -558,7 +565,7 @@ mod tests {
     }
 
     /// Creates the thread's state in a new network namespace.
-    fn opened(wanted: Wanted) -> State {
+    fn opened(wanted: DesiredState) -> State {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
         for command in ["link add eth0 type veth peer name eth1", "link set eth0 up"] {
             let done = std::process::Command::new("ip").args(command.split(' ')).status();
@@ -566,17 +573,17 @@ mod tests {
         }
         // The requests that the thread sends to itself are not needed here.
         let (requests, _) = mpsc::channel();
-        State::open(wanted, false, Shared::default(), Sieve::default(), requests).unwrap().0
+        State::open(wanted, false, Shared::default(), XdpFilter::default(), requests).unwrap().0
     }
 
-    fn wanted() -> Wanted {
-        Wanted {
-            device: "eth0".into(),
-            device_mac: MacAddr([2, 0, 0, 0, 0, 1]),
+    fn wanted() -> DesiredState {
+        DesiredState {
+            interface: "eth0".into(),
+            interface_mac: MacAddr([2, 0, 0, 0, 0, 1]),
             table: onemac_rules::TABLE,
             indexes: Default::default(),
             prefixes: Default::default(),
-            shared: "onemac0".into(),
+            macvlan: "onemac0".into(),
             second_mask: false,
             cluster_mac: MacAddr([2, 0xbf, 192, 0, 2, 53]),
             vips: vec!["192.0.2.53".parse().unwrap()],
@@ -589,9 +596,9 @@ mod tests {
             gateway: None,
             serves_directors: false,
             test_clients: Default::default(),
-            elsewhere: BTreeSet::new(),
+            remote_connections: BTreeSet::new(),
             just_moved: false,
-            inside: Default::default(),
+            internal_interfaces: Default::default(),
             gossip: None,
             probes: None,
             lease: None,

@@ -34,7 +34,7 @@ impl Watch {
         loop {
             // The contents do not matter. An overrun (ENOBUFS) also means that a change was committed.
             let _ = self.socket.recv(&mut &mut [0; 16][..], 0);
-            if !ask_for_check(&self.requests, &self.queued) {
+            if !queue_check(&self.requests, &self.queued) {
                 return;
             }
         }
@@ -43,7 +43,7 @@ impl Watch {
 
 /// Queues a check of the rules unless one is already queued, since one check covers all earlier commits. Returns
 /// `false` if the netfilter thread has exited.
-pub(super) fn ask_for_check(requests: &mpsc::Sender<Request>, queued: &AtomicBool) -> bool {
+pub(super) fn queue_check(requests: &mpsc::Sender<Request>, queued: &AtomicBool) -> bool {
     queued.swap(true, Ordering::AcqRel) || requests.send(Request::Check { done: None }).is_ok()
 }
 
@@ -56,7 +56,7 @@ pub(super) fn unwatched<T, E>(watch: Option<&Watch>, commit: impl FnOnce() -> Re
     let outcome = commit();
     watch.socket.add_membership(NFTABLES_GROUP).unwrap_or_else(warn);
     if outcome.is_ok() {
-        ask_for_check(&watch.requests, &watch.queued);
+        queue_check(&watch.requests, &watch.queued);
     }
     outcome
 }

@@ -3,7 +3,7 @@
 use onemac_core::node::{Event, HoldReason};
 
 use super::{HoldContext, Text, Unhealthy, hold};
-use crate::control::messages::slices;
+use crate::control::messages::format_slice_count;
 use crate::observe::events::Level;
 
 /// Returns the log level and the text of an event.
@@ -26,10 +26,10 @@ pub fn describe(event: &Event) -> (Level, String) {
             (Warn, format!("{what}; {advice}"))
         }
         Event::HostAlive { host, .. } => (Info, format!("host {host} is up")),
-        Event::HostGone { host, silent_ms } => {
+        Event::HostDown { host, silent_ms } => {
             (Warn, format!("host {host} is down: no heartbeat for {silent_ms} ms"))
         }
-        Event::HostDeaf { host } => {
+        Event::HostIsolated { host } => {
             (Warn, format!("host {host} can no longer receive traffic and has released its slices"))
         }
         Event::ViewChanged { view, hosts } => {
@@ -43,15 +43,15 @@ pub fn describe(event: &Event) -> (Level, String) {
         Event::Stalled { gap_ms } => {
             rejoins(&format!("the agent was stalled for {gap_ms} ms, which is longer than its lease"))
         }
-        Event::LeaseLapsed => {
+        Event::LeaseExpired => {
             rejoins("the lease expired because the other hosts did not acknowledge this host's heartbeats")
         }
-        Event::Unrenewed => rejoins(
+        Event::RenewalFailed => rejoins(
             "the lease expired because the kernel did not apply its renewal in time (check for CPU starvation or slow \
              nftables transactions)",
         ),
-        Event::Deaf => rejoins("the VIP interface is receiving no traffic from any other machine"),
-        Event::Unanswered => rejoins(
+        Event::Isolated => rejoins("the VIP interface is receiving no traffic from any other machine"),
+        Event::Unreachable => rejoins(
             "too few cluster hosts respond, and probes show that this host's own network path is down",
         ),
         Event::NewerVersion { hosts } => {
@@ -65,14 +65,14 @@ pub fn describe(event: &Event) -> (Level, String) {
                 hosts.join(", ")
             ),
         ),
-        Event::NameHeard { incarnation } => (
+        Event::DuplicateName { incarnation } => (
             Warn,
             format!(
                 "another agent is sending heartbeats with this host's name (incarnation {incarnation}); check whether two \
                  machines have the same hostname or `--host` value"
             ),
         ),
-        Event::Commanded { host, weight, drained } => {
+        Event::AdminChange { host, weight, drained } => {
             let drained = if drained.is_empty() { "none".into() } else { drained.join(", ") };
             (
                 Info,
@@ -82,10 +82,10 @@ pub fn describe(event: &Event) -> (Level, String) {
                 ),
             )
         }
-        Event::Health { host, service, ill: None } => {
+        Event::Health { host, service, health_failure: None } => {
             (Info, format!("service {service} is healthy on {}", who(host)))
         }
-        Event::Health { host, service, ill: Some(reason) } => match Unhealthy::decode(reason) {
+        Event::Health { host, service, health_failure: Some(reason) } => match Unhealthy::decode(reason) {
             reason if reason.is_fault() => {
                 (Warn, format!("service {service} is unhealthy on {}: {reason}", who(host)))
             }
@@ -94,19 +94,19 @@ pub fn describe(event: &Event) -> (Level, String) {
         Event::Leaving { host } => {
             (Info, format!("{} is leaving the cluster and handing over its slices", who(host)))
         }
-        Event::Stays { host } => {
+        Event::LeaveCancelled { host } => {
             (Info, format!("{} has cancelled its shutdown and stays in the cluster", who(host)))
         }
         Event::Left { host } => (Info, format!("{} has left the cluster", who(host))),
-        Event::Sight { blind: true } => (
+        Event::DeliveryChanged { no_delivery: true } => (
             Warn,
             "VIP traffic reaches other hosts but not this one; releasing this host's slices until it does"
                 .into(),
         ),
-        Event::Sight { blind: false } => {
+        Event::DeliveryChanged { no_delivery: false } => {
             (Info, "VIP traffic reaches this host again; taking back its slices".into())
         }
-        Event::DefinitionChanged => (Info, "the new configuration is active".into()),
+        Event::ConfigChanged => (Info, "the new configuration is active".into()),
     }
 }
 
@@ -117,9 +117,9 @@ pub fn hold_text(reason: &HoldReason) -> Text {
 
 pub fn slices_moved(acquired: u32, released: u32, owned: u32) -> String {
     let change = match (acquired, released) {
-        (acquired, 0) => format!("took over {}", slices(acquired)),
-        (0, released) => format!("released {}", slices(released)),
-        (acquired, released) => format!("took over {} and released {released}", slices(acquired)),
+        (acquired, 0) => format!("took over {}", format_slice_count(acquired)),
+        (0, released) => format!("released {}", format_slice_count(released)),
+        (acquired, released) => format!("took over {} and released {released}", format_slice_count(acquired)),
     };
     format!("this host {change}; it now owns {owned}")
 }

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use onemac_decisions::health::{HELD_OUT, RETURNS, UNTRIED};
+use onemac_decisions::health::{AWAITING_PREEMPT_DELAY, HELD_DOWN, NOT_YET_CHECKED};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unhealthy<'a> {
@@ -23,9 +23,9 @@ pub enum Unhealthy<'a> {
 impl<'a> Unhealthy<'a> {
     pub fn decode(reason: &'a str) -> Self {
         match reason {
-            UNTRIED => Self::Pending,
-            RETURNS => Self::PreemptDelay,
-            HELD_OUT => Self::Flapping,
+            NOT_YET_CHECKED => Self::Pending,
+            AWAITING_PREEMPT_DELAY => Self::PreemptDelay,
+            HELD_DOWN => Self::Flapping,
             error => Self::Failed(error),
         }
     }

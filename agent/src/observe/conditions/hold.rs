@@ -4,7 +4,7 @@ use onemac_core::node::HoldReason;
 use onemac_rules::MacAddr;
 
 use super::codes::{Code, cluster, config, network};
-use super::text::{APPLY_CONFIG, Text, are, differing, host_down_advice};
+use super::text::{APPLY_CONFIG, Text, differing, host_down_advice, hosts_with_verb};
 
 /// Extra details about a hold reason. They are available in the status but not in the event log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,14 +25,14 @@ pub(super) fn code(reason: &HoldReason, context: &HoldContext) -> &'static Code 
     match reason {
         HoldReason::Listening { .. } => &cluster::STARTING,
         HoldReason::Unconfirmed { .. } => &cluster::HEARTBEATS_UNACKNOWLEDGED,
-        HoldReason::Definition { .. } => &config::CONFIG_MISMATCH,
+        HoldReason::Config { .. } => &config::CONFIG_MISMATCH,
         HoldReason::Version { .. } => &config::PROTOCOL_MISMATCH,
         HoldReason::Secret { .. } => &config::SECRET_MISMATCH,
         HoldReason::Minority { .. } => &cluster::NO_QUORUM,
         HoldReason::NoLink if context.no_carrier => &network::NO_CARRIER,
         HoldReason::NoLink => &network::DATA_PATH_DOWN,
-        HoldReason::Deaf => &network::NOTHING_RECEIVED,
-        HoldReason::Aside => &cluster::HELD_DOWN,
+        HoldReason::Isolated => &network::NOTHING_RECEIVED,
+        HoldReason::HeldDown => &cluster::HELD_DOWN,
         HoldReason::AddressTaken { .. } => &network::VIP_CONFLICT,
         HoldReason::NameTaken => &config::DUPLICATE_HOST_NAME,
     }
@@ -55,16 +55,16 @@ pub(super) fn text(reason: &HoldReason, context: &HoldContext) -> Text {
             format!("its heartbeats have not been acknowledged by {}", hosts.join(", ")),
             "if this persists, packets sent by this host are being lost; check its cable, switch port and outbound firewall rules",
         ),
-        HoldReason::Definition { hosts } => not_serving(
-            format!("{} running with a different configuration{}", are(hosts), differing(&context.differing_keys)),
+        HoldReason::Config { hosts } => not_serving(
+            format!("{} running with a different configuration{}", hosts_with_verb(hosts), differing(&context.differing_keys)),
             APPLY_CONFIG,
         ),
         HoldReason::Version { hosts } => not_serving(
-            format!("{} serving with an incompatible protocol version", are(hosts)),
+            format!("{} serving with an incompatible protocol version", hosts_with_verb(hosts)),
             "upgrade all hosts to the same release; the upgraded hosts take over when you stop the last host of the old release",
         ),
         HoldReason::Secret { hosts } => not_serving(
-            format!("{} using a different cluster secret", are(hosts)),
+            format!("{} using a different cluster secret", hosts_with_verb(hosts)),
             "copy the correct secret file to this host and run `systemctl restart onemac`; if this host already has the new \
              secret, update the other hosts instead",
         ),
@@ -80,14 +80,14 @@ pub(super) fn text(reason: &HoldReason, context: &HoldContext) -> Text {
             "its link is down, or its interfaces or nftables rules are not in place".into(),
             "if no other warning names the cause, check the cable, switch port and bond; this host rejoins automatically",
         ),
-        HoldReason::Deaf => {
+        HoldReason::Isolated => {
             let since = context.silent_s.map(|seconds| format!(" for {seconds} s")).unwrap_or_default();
             not_serving(
                 format!("{interface} has received no traffic from any other machine{since}"),
                 "check the cable, switch port and VLAN; this host rejoins automatically when it receives traffic again",
             )
         }
-        HoldReason::Aside => not_serving(
+        HoldReason::HeldDown => not_serving(
             "it lost connectivity or responded too slowly, and is held down until its connection has been stable for a while".into(),
             match context.partitioned {
                 true => host_down_advice(true, false),

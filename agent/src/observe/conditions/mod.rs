@@ -31,7 +31,7 @@ pub use self::local::LocalFault;
 pub use self::rotation::RotationStage;
 pub use self::text::{Text, host_state, subject_state};
 use crate::config::secret::SecretId;
-use crate::control::messages::{About, Problem};
+use crate::control::messages::{Problem, Subject};
 
 /// A problem with the cluster or with this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -176,14 +176,14 @@ impl Condition {
     }
 
     /// Returns the affected host, service or real server, for conditions that can apply to several of them at once.
-    pub fn subject(&self) -> Option<About> {
+    pub fn subject(&self) -> Option<Subject> {
         let state = self.kind();
         match self {
-            Self::HostDown { host, .. } => Some(About::host(host, state)),
-            Self::ServiceUnserved { service } => Some(About::service(service, state)),
+            Self::HostDown { host, .. } => Some(Subject::host(host, state)),
+            Self::ServiceUnserved { service } => Some(Subject::service(service, state)),
             Self::ServiceUnhealthy { service, host: on, reason, .. }
             | Self::RealServerUnhealthy { service, server: on, reason } => {
-                Some(About::service(service, state).on(on).because(Some(reason.clone())))
+                Some(Subject::service(service, state).on(on).with_reason(Some(reason.clone())))
             }
             _ => None,
         }

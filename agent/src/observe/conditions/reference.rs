@@ -1,7 +1,7 @@
 //! Renders the table of codes as text for `onemac explain` and docs/reference/conditions.md.
 
 use super::codes::{Code, SECTIONS};
-use crate::util::names::folded;
+use crate::util::names::wrap_words;
 
 const WIDTH: usize = 80;
 
@@ -18,7 +18,7 @@ pub fn list() -> String {
 
 /// Returns the explanation of one code.
 pub fn explain(code: &Code) -> String {
-    let paragraph = |text: &str| folded(text.split(' '), WIDTH, 0).join("\n");
+    let paragraph = |text: &str| wrap_words(text.split(' '), WIDTH, 0).join("\n");
     let action = format!("What to do: {}", code.action);
     format!("{}: {}\n\n{}\n\n{}\n", code.id, code.title, paragraph(code.meaning), paragraph(&action))
 }
@@ -42,7 +42,7 @@ that explains why the local host is not serving always has the kind `holds back`
 ";
 
     fn page() -> String {
-        let paragraph = |text: &str| folded(text.split(' '), 120, 0).join("\n");
+        let paragraph = |text: &str| wrap_words(text.split(' '), 120, 0).join("\n");
         let mut page = INTRODUCTION.to_owned();
         for (heading, codes) in SECTIONS {
             page += &format!("\n## {heading}\n\n| Code | Summary | `kind` |\n|---|---|---|\n");

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
-use onemac_decisions::health::{HELD_OUT, RETURNS, UNTRIED};
+use onemac_decisions::health::{AWAITING_PREEMPT_DELAY, HELD_DOWN, NOT_YET_CHECKED};
 use serde_json::{Value, json};
 
 use super::*;
@@ -78,7 +78,8 @@ fn untyped_problem_gets_its_code_from_its_kind() {
 fn health_reasons_keep_their_wire_format() {
     assert_eq!(Unhealthy::decode("its check has no result yet"), Unhealthy::Pending);
     assert_eq!(Unhealthy::decode("it is well, and waits for `preempt_delay`"), Unhealthy::PreemptDelay);
-    let faults = [UNTRIED, RETURNS, HELD_OUT, "refused"].map(|reason| Unhealthy::decode(reason).is_fault());
+    let faults = [NOT_YET_CHECKED, AWAITING_PREEMPT_DELAY, HELD_DOWN, "refused"]
+        .map(|reason| Unhealthy::decode(reason).is_fault());
     assert_eq!(faults, [false, false, true, true]);
 }
 

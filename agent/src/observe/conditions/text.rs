@@ -72,21 +72,24 @@ impl Condition {
                 "start the agent there, or check for a firewall that blocks the gossip port",
             ),
             Self::Joining { hosts } => Text::new(
-                format!("{} still joining the cluster and not serving clients yet", are(hosts)),
+                format!("{} still joining the cluster and not serving clients yet", hosts_with_verb(hosts)),
                 "if this persists, run `onemac status` there to see why",
             ),
             Self::SlowPeers { delays_ms } => {
                 let delays: Vec<String> =
                     delays_ms.iter().map(|(host, ms)| format!("{host} ({ms} ms)")).collect();
                 Text::new(
-                    format!("{} responding to heartbeats too slowly to serve clients", are(&delays)),
+                    format!(
+                        "{} responding to heartbeats too slowly to serve clients",
+                        hosts_with_verb(&delays)
+                    ),
                     "check the load on that host, and its switch port and transmit queues for congestion",
                 )
             }
             Self::CannotReceive { hosts } => Text::new(
                 format!(
                     "{} sending heartbeats but not receiving any traffic, and therefore not serving clients",
-                    are(hosts)
+                    hosts_with_verb(hosts)
                 ),
                 "check the cable, switch port and VLAN of that host",
             ),
@@ -100,14 +103,14 @@ impl Condition {
             Self::NotOnSegment { hosts, interface } => Text::new(
                 format!(
                     "{} reachable by gossip but not at layer 2 on {interface}, so clients may not reach every host",
-                    are(hosts)
+                    hosts_with_verb(hosts)
                 ),
                 "check the switch and VLAN configuration: all hosts must be on the same layer 2 segment",
             ),
             Self::ProtocolMismatch { hosts } => Text::new(
                 format!(
                     "{} using an incompatible protocol version and will not serve while this host does",
-                    are(hosts)
+                    hosts_with_verb(hosts)
                 ),
                 "upgrade all hosts to the same release",
             ),
@@ -135,13 +138,17 @@ impl Condition {
                 "run the same version of onemac on all hosts",
             ),
             Self::ConfigMismatch { hosts, keys } => Text::new(
-                format!("{} running with a different configuration{}", are(hosts), differing(keys)),
+                format!(
+                    "{} running with a different configuration{}",
+                    hosts_with_verb(hosts),
+                    differing(keys)
+                ),
                 APPLY_CONFIG,
             ),
             Self::UnlistedHosts { hosts, keys } => Text::new(
                 format!(
                     "{} running with a different configuration{} and not listed in this host's",
-                    are(hosts),
+                    hosts_with_verb(hosts),
                     differing(keys)
                 ),
                 "add the missing hosts to the config file and run `onemac apply`, or stop their agents",
@@ -239,7 +246,7 @@ fn unhealthy_advice(failover: Failover) -> &'static str {
 }
 
 /// Returns "a is" or "a, b are".
-pub(super) fn are(hosts: &[String]) -> String {
+pub(super) fn hosts_with_verb(hosts: &[String]) -> String {
     format!("{} {}", hosts.join(", "), if hosts.len() == 1 { "is" } else { "are" })
 }
 

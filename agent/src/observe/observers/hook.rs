@@ -15,9 +15,9 @@ use crate::observe::warnings::Warnings;
 const LIMIT: Duration = Duration::from_secs(10);
 /// Maximum backlog of events for a slow command. Beyond that the oldest are skipped, since a notification that arrives
 /// hours late is useless.
-const WAITING: usize = 50;
+const MAX_BACKLOG: usize = 50;
 /// Delay before reconnecting to the agent.
-const REST: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// The result of delivering one or more events.
 #[derive(Debug)]
@@ -27,23 +27,23 @@ pub enum Delivery {
     /// The command failed for the given reason.
     Failed(String),
     /// This many events were skipped because the command was too slow.
-    LeftOut(u64),
+    Skipped(u64),
 }
 
 /// Delivers every event with an ID greater than `after` to the command. Never returns.
 pub async fn deliver(mut hook: Hook, run_dir: &Path, mut after: u64, tell: impl Fn(Delivery)) {
     loop {
         let question = format!("/events?after={after}&wait=true");
-        let Ok(events) = client::ask::<Vec<Event>>(run_dir, &question).await else {
-            tokio::time::sleep(REST).await;
+        let Ok(events) = client::get::<Vec<Event>>(run_dir, &question).await else {
+            tokio::time::sleep(RECONNECT_DELAY).await;
             continue;
         };
         let Some(last) = events.last() else { continue };
         // Skip events that the agent has already discarded or that exceed the backlog limit.
-        let first = events[events.len().saturating_sub(WAITING)].id;
+        let first = events[events.len().saturating_sub(MAX_BACKLOG)].id;
         let left_out = first.saturating_sub(after + 1);
         if left_out > 0 {
-            tell(Delivery::LeftOut(left_out));
+            tell(Delivery::Skipped(left_out));
         }
         after = last.id;
         for event in events.iter().filter(|event| event.id >= first) {
@@ -74,18 +74,18 @@ impl Deliveries {
                 self.undelivered += 1;
                 self.failure = Some(why);
             }
-            Delivery::LeftOut(events) => self.undelivered += events,
+            Delivery::Skipped(events) => self.undelivered += events,
         }
     }
 
     /// Raises a warning while the command is failing, and clears it otherwise.
-    pub fn tell(&self, warnings: &Warnings) {
+    pub fn update_warning(&self, warnings: &Warnings) {
         let fault = |error| LocalFault::EventHookFailed { error, undelivered: self.undelivered };
         warnings.set_fault(&EVENT_HOOK_FAILED, self.failure.clone().map(fault));
     }
 
     /// Clears the failure warning after the command has been removed from the configuration.
-    pub fn forget(&mut self, warnings: &Warnings) {
+    pub fn clear_warning(&mut self, warnings: &Warnings) {
         if self.failure.take().is_some() {
             warnings.set_fault(&EVENT_HOOK_FAILED, None);
         }

@@ -23,7 +23,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
 use super::page;
-use super::source::Source;
+use super::source::AgentCache;
 use crate::observe::metrics;
 
 /// Timeout for a whole connection. This is ample for a response of about 100 KiB.
@@ -35,10 +35,15 @@ const REQUEST: usize = 8192;
 /// Delay before retrying a listen address that is in use or not yet configured on this host.
 const RETRY: Duration = Duration::from_secs(5);
 /// Delay after a listener error that is not specific to one connection.
-const REST: Duration = Duration::from_millis(100);
+const ERROR_DELAY: Duration = Duration::from_millis(100);
 
 /// Runs the HTTP server forever. Calls `tell` with the result whenever it starts listening or fails to.
-pub async fn serve(listen: SocketAddr, vips: &[IpAddr], source: Source, tell: impl Fn(Result<(), String>)) {
+pub async fn serve(
+    listen: SocketAddr,
+    vips: &[IpAddr],
+    source: AgentCache,
+    tell: impl Fn(Result<(), String>),
+) {
     let mut before = 0;
     let listener = loop {
         match TcpListener::bind(listen).await {
@@ -46,7 +51,7 @@ pub async fn serve(listen: SocketAddr, vips: &[IpAddr], source: Source, tell: im
             // The listener for the previous configuration may still be shutting down.
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse && before < 10 => {
                 before += 1;
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(ERROR_DELAY).await;
                 continue;
             }
             Err(error) => tell(Err(format!("cannot listen on {listen}: {error}"))),
@@ -59,7 +64,7 @@ pub async fn serve(listen: SocketAddr, vips: &[IpAddr], source: Source, tell: im
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             // This happens, for example, when the process runs out of file descriptors.
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(ERROR_DELAY).await;
             continue;
         };
         // A wildcard listener also matches the VIPs, but VIP clients must not reach this endpoint.
@@ -76,12 +81,12 @@ pub async fn serve(listen: SocketAddr, vips: &[IpAddr], source: Source, tell: im
         let source = source.clone();
         handles.push_back(connections.spawn(async move {
             // Ignore errors. A client that disconnected or was too slow already knows.
-            let _ = timeout(LIMIT, answer(stream, source)).await;
+            let _ = timeout(LIMIT, serve_connection(stream, source)).await;
         }));
     }
 }
 
-async fn answer(stream: TcpStream, source: Source) -> hyper::Result<()> {
+async fn serve_connection(stream: TcpStream, source: AgentCache) -> hyper::Result<()> {
     let respond = service_fn(move |request| {
         let source = source.clone();
         async move { Ok::<_, Infallible>(respond(&request, &source).await) }
@@ -93,7 +98,7 @@ async fn answer(stream: TcpStream, source: Source) -> hyper::Result<()> {
         .await
 }
 
-async fn respond(request: &Request<Incoming>, source: &Source) -> Response<Full<Bytes>> {
+async fn respond(request: &Request<Incoming>, source: &AgentCache) -> Response<Full<Bytes>> {
     if ![Method::GET, Method::HEAD].contains(request.method()) {
         let mut refusal = plain(
             StatusCode::METHOD_NOT_ALLOWED,
@@ -122,7 +127,7 @@ async fn respond(request: &Request<Incoming>, source: &Source) -> Response<Full<
     }
 }
 
-async fn page(source: &Source) -> Result<String, String> {
+async fn page(source: &AgentCache) -> Result<String, String> {
     let (status, events) = (source.status().await?, source.events().await?);
     let rates = source.rates(&status).await;
     Ok(page::html(&status, rates, &events))

@@ -11,9 +11,9 @@ use std::fmt::{self, Display, Formatter, Write};
 use crate::control::messages::{Host, Service, Status};
 use crate::observe::conditions::host_state;
 use crate::observe::events::{Event, Level};
-use crate::observe::summary::{Trouble, troubles};
+use crate::observe::summary::{WarningGroup, group_warnings};
 use crate::observe::traffic::Rates;
-use crate::util::names::{counted, some};
+use crate::util::names::{join_abbreviated, pluralize};
 
 /// Contents of `/page.css`.
 pub const STYLE: &str = include_str!("page.css");
@@ -51,7 +51,7 @@ impl<T: Display> Display for Text<T> {
 pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
     let s = status;
     let vips: Vec<String> = s.vips.iter().map(ToString::to_string).collect();
-    let troubles = troubles(s);
+    let troubles = group_warnings(s);
     format!(
         r#"<!doctype html>
 <html lang="en">
@@ -105,7 +105,7 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
         problems = troubles.iter().map(problem).collect::<String>(),
         rings = s.services.iter().map(|service| ring(s, service)).collect::<String>(),
         hosts = s.hosts.iter().enumerate().map(|(i, h)| row(s, i, h)).collect::<String>(),
-        here = here(s, rates),
+        here = local_details(s, rates),
         events = list(events),
     )
 }
@@ -115,7 +115,7 @@ fn verdict(s: &Status, troubles: usize) -> String {
     let alive = s.hosts.iter().filter(|h| h.alive).count();
     let (class, mark, word) = match troubles {
         0 => ("well", "✓", "No warnings".to_owned()),
-        n => ("ill", "!", counted(n as u64, "warning")),
+        n => ("ill", "!", pluralize(n as u64, "warning")),
     };
     let heard = match s.hosts.len() {
         all if alive <= 1 && all > 1 => format!("{} cannot reach any other host", Text(&s.host)),
@@ -124,7 +124,7 @@ fn verdict(s: &Status, troubles: usize) -> String {
     format!(r#"<p class="verdict {class}"><b>{mark}</b> {word}. {heard}.</p>"#)
 }
 
-fn problem(trouble: &Trouble) -> String {
+fn problem(trouble: &WarningGroup) -> String {
     let what: String = trouble.lines().map(|what| format!("<b>{}</b>", Text(what))).collect();
     format!(r#"<div class="problem">{what}<p>{}</p></div>"#, Text(&trouble.remedy))
 }
@@ -223,9 +223,9 @@ fn row(s: &Status, i: usize, h: &Host) -> String {
     let mut services: Vec<String> = Vec::new();
     for ((healthy, why), names) in reasons.iter().filter(|((_, why), _)| !why.is_empty()) {
         let class = if *healthy { "" } else { r#" class="ill""# };
-        services.push(format!("<span{class}>{}: {}</span>", Text(some(names)), Text(why)));
+        services.push(format!("<span{class}>{}: {}</span>", Text(join_abbreviated(names)), Text(why)));
     }
-    if h.blind {
+    if h.no_delivery {
         services.push(r#"<span class="ill">receives no VIP traffic</span>"#.into());
     }
     if h.connections > 0 {
@@ -249,19 +249,19 @@ fn row(s: &Status, i: usize, h: &Host) -> String {
 }
 
 /// Renders the details of the local host.
-fn here(s: &Status, rates: Option<Rates>) -> String {
+fn local_details(s: &Status, rates: Option<Rates>) -> String {
     let view = match (&s.view.id, s.view.agreed) {
         (None, _) => "none yet".into(),
         (Some(id), true) => format!("{id}, agreed"),
         (Some(id), false) => format!("{id}, not agreed for {:.1} s", s.view.disagreed_ms as f64 / 1000.0),
     };
-    let lapses = s.counters.leases_lapsed;
+    let lapses = s.counters.leases_expired;
     let mut items = vec![
         ("Lease", format!("{} ms remaining; expired {lapses} times since the agent started", s.lease_ms)),
         ("Membership view", view),
     ];
     if let Some(rates) = rates {
-        items.push(("Traffic", format!("{}: {rates}", s.device)));
+        items.push(("Traffic", format!("{}: {rates}", s.interface)));
     }
     if let Some(table) = s.conntrack {
         items.push(("Connections", format!("{} of {} conntrack entries in use", table.count, table.max)));
@@ -319,7 +319,7 @@ fn age(seconds: u64) -> String {
 mod tests {
     use super::*;
     use crate::control::messages::{Warning, example};
-    use crate::observe::events::{Events, Kind, News};
+    use crate::observe::events::{Events, Kind, NewEvent};
 
     #[test]
     fn untrusted_text_is_escaped() {
@@ -328,7 +328,7 @@ mod tests {
         status.cluster = evil.into();
         status.host = evil.into();
         status.mac = evil.into();
-        status.device = evil.into();
+        status.interface = evil.into();
         status.view.id = Some(evil.into());
         status.warnings = vec![Warning::new(evil, evil)];
         status.services[0].name = evil.into();
@@ -341,8 +341,8 @@ mod tests {
             }
         }
         let events = Events::new(evil, evil);
-        events.keep(News::warning(Kind::Warning, evil).service(evil));
-        events.keep(News::warning(Kind::Warning, "x").host(evil));
+        events.record(NewEvent::warning(Kind::Warning, evil).service(evil));
+        events.record(NewEvent::warning(Kind::Warning, "x").host(evil));
         let page = html(
             &status,
             Some(Rates { received: 1.0, accepted: None, sent: 2.0, dropped: None }),

@@ -15,13 +15,13 @@ use crate::observe::events::Event;
 use crate::observe::traffic::{Counters, Rates, Traffic};
 
 /// How long a cached response stays valid.
-const FRESH: Duration = Duration::from_millis(250);
+const CACHE_TTL: Duration = Duration::from_millis(250);
 
 /// A cache of the agent's responses. Clones share the same cache.
 #[derive(Clone)]
-pub struct Source(Arc<Copies>);
+pub struct AgentCache(Arc<CacheState>);
 
-struct Copies {
+struct CacheState {
     run_dir: PathBuf,
     status: Copy<Status>,
     events: Copy<Vec<Event>>,
@@ -29,31 +29,31 @@ struct Copies {
     counters: Mutex<Counters>,
 }
 
-type Answer<T> = Result<Arc<T>, String>;
+type QueryResult<T> = Result<Arc<T>, String>;
 
 /// The latest response and the time it was requested. Concurrent readers wait for the same request.
-type Copy<T> = Mutex<Option<(Instant, Answer<T>)>>;
+type Copy<T> = Mutex<Option<(Instant, QueryResult<T>)>>;
 
-impl Source {
+impl AgentCache {
     /// Creates a cache for the agent that uses this run directory.
     pub fn new(run_dir: PathBuf) -> Self {
         let (status, events, traffic, counters) = Default::default();
-        Source(Arc::new(Copies { run_dir, status, events, traffic, counters }))
+        AgentCache(Arc::new(CacheState { run_dir, status, events, traffic, counters }))
     }
 
-    pub async fn status(&self) -> Answer<Status> {
+    pub async fn status(&self) -> QueryResult<Status> {
         let copies = Arc::clone(&self.0);
         finish(async move {
             let mut counters = copies.counters.lock().await;
             let complete = |status: &mut Status| status.counters.packets = counters.read();
-            ask(&copies.run_dir, &copies.status, "/status", complete).await
+            cached_query(&copies.run_dir, &copies.status, "/status", complete).await
         })
         .await
     }
 
-    pub async fn events(&self) -> Answer<Vec<Event>> {
+    pub async fn events(&self) -> QueryResult<Vec<Event>> {
         let copies = Arc::clone(&self.0);
-        finish(async move { ask(&copies.run_dir, &copies.events, "/events", |_| ()).await }).await
+        finish(async move { cached_query(&copies.run_dir, &copies.events, "/events", |_| ()).await }).await
     }
 
     /// Returns the packet rates, or `None` until there have been two readings.
@@ -64,27 +64,27 @@ impl Source {
 
 /// Runs a request to completion even if the client that triggered it disconnects.
 async fn finish<T: Send + Sync + 'static>(
-    asking: impl Future<Output = Answer<T>> + Send + 'static,
-) -> Answer<T> {
+    asking: impl Future<Output = QueryResult<T>> + Send + 'static,
+) -> QueryResult<T> {
     tokio::spawn(asking).await.map_err(|error| error.to_string())?
 }
 
 /// Returns the cached response, or queries the agent if it is stale. `complete` fills in values that the agent does not
 /// provide.
-async fn ask<T: DeserializeOwned>(
+async fn cached_query<T: DeserializeOwned>(
     run_dir: &std::path::Path,
     copy: &Copy<T>,
     question: &str,
     complete: impl FnOnce(&mut T),
-) -> Answer<T> {
+) -> QueryResult<T> {
     let mut copy = copy.lock().await;
     if let Some((at, answer)) = &*copy
-        && at.elapsed() < FRESH
+        && at.elapsed() < CACHE_TTL
     {
         return answer.clone();
     }
     let at = Instant::now();
-    let answer = client::ask(run_dir, question).await.map(|mut answer| {
+    let answer = client::get(run_dir, question).await.map(|mut answer| {
         complete(&mut answer);
         Arc::new(answer)
     });

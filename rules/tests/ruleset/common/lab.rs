@@ -13,7 +13,7 @@ use std::{
 };
 
 use nix::sys::socket::{setsockopt, sockopt};
-use onemac_rules::{Service, SliceState, Wanted, netlink::Netfilter, ruleset, sysctl};
+use onemac_rules::{DesiredState, Service, SliceState, netlink::Netfilter, ruleset, sysctl};
 use socket2::{Domain, Socket, Type};
 
 use super::{frame::*, *};
@@ -21,7 +21,7 @@ use super::{frame::*, *};
 /// Port of the echo servers.
 pub const PORT: u16 = 7;
 /// Interval at which waiting threads check whether to stop.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Creates a network namespace with the loopback interface up.
 fn netns() -> Netns {
@@ -47,7 +47,7 @@ impl Drop for Threads {
 pub struct Host {
     pub netns: Netns,
     pub mac: MacAddr,
-    wanted: Wanted,
+    wanted: DesiredState,
     _servers: Threads,
 }
 
@@ -83,8 +83,8 @@ impl Lab {
         plug(&switch, &client, "c", CLIENT_MAC);
         client.run(|| {
             for n in 0..CLIENTS {
-                run("ip", &["address", "add", &format!("{}/24", client4(n)), "dev", DEVICE]);
-                run("ip", &["address", "add", &format!("{}/64", client6(n)), "dev", DEVICE, "nodad"]);
+                run("ip", &["address", "add", &format!("{}/24", client4(n)), "dev", INTERFACE]);
+                run("ip", &["address", "add", &format!("{}/64", client6(n)), "dev", INTERFACE, "nodad"]);
             }
         });
         let host = |name: &'static str, n: u8, state| Host::new(&switch, name, n, all(state, tracked));
@@ -107,7 +107,7 @@ impl Lab {
 fn plug(switch: &Netns, to: &Netns, name: &str, mac: MacAddr) {
     let (port, path, mac) = (format!("p{name}"), to.path().display().to_string(), mac.to_string());
     switch.run(move || {
-        let peer = ["peer", "name", DEVICE, "address", &mac, "netns", &path];
+        let peer = ["peer", "name", INTERFACE, "address", &mac, "netns", &path];
         run("ip", &[&["link", "add", &port, "type", "veth"][..], &peer].concat());
         run("ip", &["link", "set", &port, "master", "br0", "up"]);
     });
@@ -115,9 +115,9 @@ fn plug(switch: &Netns, to: &Netns, name: &str, mac: MacAddr) {
         // Neighbour solicitations need a link-local source address, which duplicate address detection would delay by a
         // second.
         for setting in ["accept_dad", "dad_transmits"] {
-            std::fs::write(format!("/proc/sys/net/ipv6/conf/{DEVICE}/{setting}"), "0").unwrap();
+            std::fs::write(format!("/proc/sys/net/ipv6/conf/{INTERFACE}/{setting}"), "0").unwrap();
         }
-        run("ip", &["link", "set", DEVICE, "up"]);
+        run("ip", &["link", "set", INTERFACE, "up"]);
     });
 }
 
@@ -126,19 +126,22 @@ impl Host {
         let netns = netns();
         let mac = MacAddr([2, 0, 0, 0, 0, n]);
         let tracked = service.tracked;
-        let wanted =
-            Wanted { device_mac: mac, services: vec![service], ..wanted(&["192.0.2.53", "2001:db8::53"]) };
+        let wanted = DesiredState {
+            interface_mac: mac,
+            services: vec![service],
+            ..wanted(&["192.0.2.53", "2001:db8::53"])
+        };
         plug(switch, &netns, name, mac);
         let rules = ruleset(&wanted);
         netns.run(move || {
             Netfilter::open().unwrap().install(&rules).unwrap();
-            run("ip", &["address", "add", &format!("192.0.2.{n}/24"), "dev", DEVICE]);
-            run("ip", &["address", "add", &format!("2001:db8::{n:x}/64"), "dev", DEVICE, "nodad"]);
+            run("ip", &["address", "add", &format!("192.0.2.{n}/24"), "dev", INTERFACE]);
+            run("ip", &["address", "add", &format!("2001:db8::{n:x}/64"), "dev", INTERFACE, "nodad"]);
             let shared = "onemac0";
             let mac = CLUSTER_MAC.to_string();
-            let device = ["link", "add", shared, "link", DEVICE, "address", &mac];
+            let device = ["link", "add", shared, "link", INTERFACE, "address", &mac];
             run("ip", &[&device[..], &["type", "macvlan", "mode", "private"]].concat());
-            for setting in sysctl::wanted(DEVICE, shared, true, true, tracked) {
+            for setting in sysctl::for_interfaces(INTERFACE, shared, true, true, tracked) {
                 std::fs::write(format!("/proc/sys/{}", setting.path), setting.value.to_string()).unwrap();
             }
             run("ip", &["link", "set", shared, "up"]);
@@ -171,17 +174,18 @@ impl Host {
     }
 
     /// Sets the state of all slices.
-    pub fn becomes(&mut self, state: SliceState) {
-        self.becomes_with(state, &[]);
+    pub fn set_state(&mut self, state: SliceState) {
+        self.set_state_with_remote(state, &[]);
     }
 
     /// Sets the state of all slices, and lists the connections of these clients as being on another host.
-    pub fn becomes_with(&mut self, state: SliceState, elsewhere: &[SocketAddr]) {
+    pub fn set_state_with_remote(&mut self, state: SliceState, remote_connections: &[SocketAddr]) {
         let services = vec![all(state, self.wanted.services[0].tracked)];
-        let elsewhere = elsewhere.iter().map(|client| (client.ip(), client.port())).collect();
-        let to = Wanted { services, elsewhere, ..self.wanted.clone() };
+        let remote_connections =
+            remote_connections.iter().map(|client| (client.ip(), client.port())).collect();
+        let to = DesiredState { services, remote_connections, ..self.wanted.clone() };
         let from = std::mem::replace(&mut self.wanted, to.clone());
-        let to = Wanted { lease: None, ..to };
+        let to = DesiredState { lease: None, ..to };
         self.netns.run(move || Netfilter::open().unwrap().change(&from, &to).unwrap());
     }
 }
@@ -210,15 +214,15 @@ pub fn wait_until(condition: impl Fn() -> bool) {
 }
 
 /// Enlarges the receive buffer, so that nothing is lost while the thread is descheduled on a busy machine.
-pub fn roomy(socket: &UdpSocket) {
+pub fn enlarge_receive_buffer(socket: &UdpSocket) {
     setsockopt(socket, sockopt::RcvBufForce, &(16 << 20)).unwrap();
 }
 
 /// Starts a UDP server that echoes each datagram, prefixed with the host's number.
 fn serve_datagrams(servers: &mut Threads, host: u8, at: SocketAddr) {
     let socket = UdpSocket::bind(at).unwrap();
-    roomy(&socket);
-    socket.set_read_timeout(Some(LOOK)).unwrap();
+    enlarge_receive_buffer(&socket);
+    socket.set_read_timeout(Some(POLL_INTERVAL)).unwrap();
     let stop = Arc::clone(&servers.stop);
     servers.threads.push(thread::spawn(move || {
         let mut buffer = [0; 1500];
@@ -252,7 +256,7 @@ fn serve_connections(servers: &mut Threads, host: u8, at: SocketAddr) {
 
 fn echo(mut stream: TcpStream, host: u8, stop: &AtomicBool) -> std::io::Result<()> {
     stream.set_nonblocking(false)?;
-    stream.set_read_timeout(Some(LOOK))?;
+    stream.set_read_timeout(Some(POLL_INTERVAL))?;
     stream.set_nodelay(true)?;
     stream.write_all(&[host])?;
     let mut buffer = [0; 1500];

@@ -3,10 +3,10 @@
 #![allow(dead_code)]
 #![allow(clippy::unwrap_used)] // clippy takes only functions marked #[test] for tests
 
-pub mod fate;
 pub mod frame;
 pub mod lab;
-pub mod wire;
+pub mod link;
+pub mod outcome;
 
 use std::{
     collections::BTreeSet,
@@ -16,35 +16,35 @@ use std::{
 };
 
 use onemac_rules::{
-    Affinity, Forward, Forwarding, Gateway, Lease, MacAddr, Persistence, Probes, Protocol, RealServer,
-    ServerPlace, Service, SliceState, Token, Wanted, gateway_mac,
+    Affinity, DesiredState, Forward, Forwarding, Gateway, Lease, MacAddr, Persistence, Probes, Protocol,
+    RealServer, ServerLocation, Service, SliceState, Token, gateway_mac,
 };
 use onemac_testkit::{Netns, command};
 
 /// Name of the service interface in the namespace.
-pub const DEVICE: &str = "eth0";
+pub const INTERFACE: &str = "eth0";
 
 /// The service interface's own MAC address.
-pub const DEVICE_MAC: MacAddr = MacAddr([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
+pub const INTERFACE_MAC: MacAddr = MacAddr([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
 /// The cluster MAC address.
 pub const CLUSTER_MAC: MacAddr = MacAddr([0x02, 0xbf, 192, 0, 2, 53]);
 
 /// Runs a closure in a namespace. Threads that it spawns stay in that namespace.
-pub trait Inside {
+pub trait RunInNamespace {
     fn run<T: Send>(&self, job: impl FnOnce() -> T + Send) -> T;
 }
 
-impl Inside for Netns {
+impl RunInNamespace for Netns {
     fn run<T: Send>(&self, job: impl FnOnce() -> T + Send) -> T {
         self.within(|| Ok(job())).unwrap()
     }
 }
 
-/// Runs the test in a thread with a new network namespace that has [`DEVICE`].
+/// Runs the test in a thread with a new network namespace that has [`INTERFACE`].
 pub fn in_namespace<T: Send>(test: impl FnOnce() -> T + Send) -> T {
     Netns::new().unwrap().run(|| {
-        run("ip", &["link", "add", DEVICE, "type", "veth", "peer", "name", "far"]);
-        run("ip", &["link", "set", DEVICE, "up"]);
+        run("ip", &["link", "add", INTERFACE, "type", "veth", "peer", "name", "far"]);
+        run("ip", &["link", "set", INTERFACE, "up"]);
         test()
     })
 }
@@ -57,7 +57,7 @@ pub fn run(program: &str, arguments: &[&str]) -> String {
 /// Loads a ruleset with `nft -f`, passing `options` before `-f`.
 pub fn nft_load(text: &str, options: &[&str]) -> Result<String, String> {
     let mut nft = Command::new("nft");
-    command::finish_with_input(nft.args(options).args(["-f", "-"]), text).map_err(|e| format!("{e:#}"))
+    command::run_with_input(nft.args(options).args(["-f", "-"]), text).map_err(|e| format!("{e:#}"))
 }
 
 /// Returns the output of `nft list ruleset` without the elements' remaining times, which change constantly.
@@ -78,28 +78,28 @@ pub fn listing() -> String {
 }
 
 /// Returns the desired state of a host with these VIPs that owns every third slice and holds a long lease.
-pub fn wanted(vips: &[&str]) -> Wanted {
-    Wanted {
+pub fn wanted(vips: &[&str]) -> DesiredState {
+    DesiredState {
         table: onemac_rules::TABLE,
-        device: DEVICE.into(),
-        device_mac: DEVICE_MAC,
+        interface: INTERFACE.into(),
+        interface_mac: INTERFACE_MAC,
         indexes: Default::default(),
         prefixes: Default::default(),
-        shared: "onemac0".into(),
+        macvlan: "onemac0".into(),
         second_mask: false,
         cluster_mac: CLUSTER_MAC,
         vips: vips.iter().map(|a| a.parse::<IpAddr>().unwrap()).collect(),
         router: false,
         slices: 64,
         seed: 0x5eed_0dec,
-        services: vec![everything().owning((0..64).step_by(3))],
+        services: vec![catch_all().owning((0..64).step_by(3))],
         forwards: Vec::new(),
         gateway: None,
         serves_directors: false,
         test_clients: BTreeSet::new(),
-        elsewhere: BTreeSet::new(),
+        remote_connections: BTreeSet::new(),
         just_moved: false,
-        inside: Default::default(),
+        internal_interfaces: Default::default(),
         gossip: Some(SocketAddr::from(([192, 0, 2, 11], 7946))),
         probes: Some(Probes {
             port: 7946,
@@ -108,49 +108,49 @@ pub fn wanted(vips: &[&str]) -> Wanted {
         }),
         lease: Some(lease()),
         connections: 0,
-        longest_lease: LONGEST,
+        longest_lease: MAX_LEASE,
         token: token(),
     }
 }
 
 /// Returns a copy of `wanted` with different services and no lease, so that applying it leaves the running lease alone.
-pub fn serving(wanted: &Wanted, services: impl Into<Vec<Service>>) -> Wanted {
-    Wanted { services: services.into(), lease: None, ..wanted.clone() }
+pub fn with_services(wanted: &DesiredState, services: impl Into<Vec<Service>>) -> DesiredState {
+    DesiredState { services: services.into(), lease: None, ..wanted.clone() }
 }
 
 /// Returns a catch-all service with connection tracking that owns no slices.
-pub fn everything() -> Service {
-    Service::everything("default", true)
+pub fn catch_all() -> Service {
+    Service::catch_all("default", true)
 }
 
 /// Returns a catch-all service with all slices in the given state.
 pub fn all(state: SliceState, tracked: bool) -> Service {
     let slices = (0..64).map(|n| (n, state)).collect();
-    Service { slices, ..Service::everything("default", tracked) }
+    Service { slices, ..Service::catch_all("default", tracked) }
 }
 
 /// Returns a DNS, a web and a catch-all service. Each has one slice in every state, starting at a different slice.
 pub fn services() -> Vec<Service> {
-    let slices = |first: u32| (0..).zip(EACH).map(|(n, state)| ((first + n) % 16, state)).collect();
+    let slices = |first: u32| (0..).zip(ALL_STATES).map(|(n, state)| ((first + n) % 16, state)).collect();
     vec![
         Service {
             ports: Some(vec![(Protocol::Udp, 53)]),
             slices: slices(0),
-            ..Service::everything("dns", false)
+            ..Service::catch_all("dns", false)
         },
         Service {
             ports: Some(vec![(Protocol::Tcp, 80), (Protocol::Tcp, 443), (Protocol::Udp, 443)]),
             slices: slices(5),
-            ..Service::everything("web", true)
+            ..Service::catch_all("web", true)
         },
-        Service { slices: slices(10), ..everything() },
+        Service { slices: slices(10), ..catch_all() },
     ]
 }
 
 /// Returns real servers for two of the [`services`], one using direct routing and one using NAT.
 pub fn forwards() -> Vec<Forward> {
     let server = |name: &str, id, at| RealServer { name: name.into(), id, at };
-    let address = |address: &str, port, masquerade| ServerPlace::Address {
+    let address = |address: &str, port, masquerade| ServerLocation::Address {
         address: address.parse().unwrap(),
         port,
         masquerade,
@@ -161,11 +161,11 @@ pub fn forwards() -> Vec<Forward> {
             method: Forwarding::Direct,
             by: Affinity::ClientPort,
             servers: vec![
-                server("192.0.2.21", 1, ServerPlace::Mac(PEER)),
-                server("local", 2, ServerPlace::Here),
-                server("192.0.2.22", 3, ServerPlace::Unknown),
-                server("192.0.2.12", 4, ServerPlace::Director(PEER)),
-                server("192.0.2.23", 5, ServerPlace::Gone(PEER)),
+                server("192.0.2.21", 1, ServerLocation::Mac(PEER)),
+                server("local", 2, ServerLocation::Local),
+                server("192.0.2.22", 3, ServerLocation::Unknown),
+                server("192.0.2.12", 4, ServerLocation::Director(PEER)),
+                server("192.0.2.23", 5, ServerLocation::Down(PEER)),
             ],
             slots4: vec![0, 1, 0, 2],
             slots6: vec![1, 0],
@@ -178,10 +178,10 @@ pub fn forwards() -> Vec<Forward> {
             servers: vec![
                 server("10.0.0.1_8080", 1, address("10.0.0.1", Some(8080), true)),
                 server("10.0.0.2", 2, address("10.0.0.2", None, false)),
-                server("local", 3, ServerPlace::Here),
+                server("local", 3, ServerLocation::Local),
                 server("2001.db8.1..1_8080", 4, address("2001:db8:1::1", Some(8080), true)),
                 server("2001.db8.1..2", 5, address("2001:db8:1::2", None, false)),
-                server("local_8080", 6, ServerPlace::HereAt(8080)),
+                server("local_8080", 6, ServerLocation::LocalPort(8080)),
             ],
             slots4: vec![0, 1, 2, 1, 5],
             slots6: vec![3, 2, 4],
@@ -191,7 +191,7 @@ pub fn forwards() -> Vec<Forward> {
 }
 
 /// Returns IPVS services that are identified by firewall marks.
-pub fn by_marks(marks: &[(&str, u32)]) -> Vec<Forward> {
+pub fn ipvs_mark_forwards(marks: &[(&str, u32)]) -> Vec<Forward> {
     let forward = |(service, mark): &(&str, u32)| Forward {
         service: (*service).into(),
         method: Forwarding::Ipvs { mark: Some(*mark) },
@@ -207,52 +207,52 @@ pub fn by_marks(marks: &[(&str, u32)]) -> Vec<Forward> {
 /// Returns a gateway on the interface facing the real servers.
 pub fn gateway() -> Gateway {
     Gateway {
-        device: "eth1".into(),
-        device_mac: MacAddr([2, 0, 0, 0, 1, 1]),
-        shared: "onemac1".into(),
+        interface: "eth1".into(),
+        interface_mac: MacAddr([2, 0, 0, 0, 1, 1]),
+        macvlan: "onemac1".into(),
         mac: gateway_mac(CLUSTER_MAC),
         addresses: vec!["10.0.0.254".parse().unwrap(), "2001:db8:1::fe".parse().unwrap()],
     }
 }
 
 /// Creates the interfaces that the rules refer to, other than the service interface.
-pub fn make_devices(wanted: &Wanted) {
+pub fn create_interfaces(wanted: &DesiredState) {
     let pair =
         |one: &str, other: &str| run("ip", &["link", "add", one, "type", "veth", "peer", "name", other]);
     if wanted.second_mask {
-        pair(&wanted.shared, "behind");
+        pair(&wanted.macvlan, "behind");
     }
     if let Some(gateway) = &wanted.gateway {
-        pair(&gateway.shared, &gateway.device);
+        pair(&gateway.macvlan, &gateway.interface);
     }
 }
 
 /// Returns a state with two DNS services on different VIPs, and a mail service on one VIP.
-pub fn by_address() -> Wanted {
+pub fn by_address() -> DesiredState {
     let service = |name: &str, ports: &[(Protocol, u16)], tracked, vips: &[&str]| Service {
         ports: Some(ports.to_vec()),
         vips: vips.iter().map(|vip| vip.parse().unwrap()).collect(),
-        ..Service::everything(name, tracked)
+        ..Service::catch_all(name, tracked)
     };
     let dns = [(Protocol::Udp, 53), (Protocol::Tcp, 53)];
     let services = vec![
         service("dns", &dns, true, &["192.0.2.53", "2001:db8::53"]),
         service("ns", &dns, false, &["192.0.2.54", "192.0.2.55"]),
         service("mail", &[(Protocol::Tcp, 25)], false, &["192.0.2.54"]),
-        everything(),
+        catch_all(),
     ];
     let vips = ["192.0.2.53", "192.0.2.54", "192.0.2.55", "2001:db8::53", "2001:db8::54"];
-    Wanted { services, ..wanted(&vips) }
+    DesiredState { services, ..wanted(&vips) }
 }
 
 /// MAC address of another host.
 pub const PEER: MacAddr = MacAddr([0x52, 0x54, 0, 0x12, 0x34, 0x99]);
 
 /// One slice in each state, starting at slice 0.
-pub const EACH: [SliceState; 8] = [
+pub const ALL_STATES: [SliceState; 8] = [
     SliceState::Own,
     SliceState::Shared,
-    SliceState::Heir,
+    SliceState::Successor,
     SliceState::Taking,
     SliceState::Moving,
     SliceState::Relaying(PEER),
@@ -261,17 +261,17 @@ pub const EACH: [SliceState; 8] = [
 ];
 
 /// Returns IPv4 and IPv6 connections that are on another host.
-pub fn elsewhere() -> BTreeSet<(IpAddr, u16)> {
+pub fn remote_connections() -> BTreeSet<(IpAddr, u16)> {
     let clients = ["198.51.100.7", "198.51.100.8", "2001:db8:1::7"];
     clients.iter().flat_map(|a| [(a.parse().unwrap(), 4000), (a.parse().unwrap(), 61_001)]).collect()
 }
 
 /// The maximum lease duration used by [`wanted`].
-pub const LONGEST: Duration = Duration::from_secs(3600);
+pub const MAX_LEASE: Duration = Duration::from_secs(3600);
 
 /// Returns a lease that outlives any test.
 pub fn lease() -> Lease {
-    lease_for(LONGEST)
+    lease_for(MAX_LEASE)
 }
 
 /// Returns a lease that starts now.
@@ -286,12 +286,12 @@ pub fn token() -> Token {
 }
 
 /// Returns a lease with a fixed deadline at the end of 2096, so that it always renders the same.
-fn kept_lease() -> Lease {
-    Lease { timeout: LONGEST, deadline_unix_ns: 4_007_750_399_123_456_789 }
+fn golden_lease() -> Lease {
+    Lease { timeout: MAX_LEASE, deadline_unix_ns: 4_007_750_399_123_456_789 }
 }
 
 /// Returns the cases that have golden files in tests/golden.
-pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
+pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
     let many: Vec<String> = (1..=24)
         .map(|n| format!("198.51.100.{n}"))
         .chain((1..=8).map(|n| format!("2001:db8:0:{n}::53")))
@@ -300,26 +300,26 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
     vec![
         (
             "v4",
-            Wanted {
+            DesiredState {
                 lease: None,
-                services: vec![Service::everything("default", false)],
+                services: vec![Service::catch_all("default", false)],
                 ..wanted(&["192.0.2.53"])
             },
         ),
         (
             "bridge",
-            Wanted {
+            DesiredState {
                 slices: 16,
-                services: vec![everything().owning([1, 6, 11])],
+                services: vec![catch_all().owning([1, 6, 11])],
                 lease: None,
-                indexes: onemac_rules::Indexes { device: 2, macvlan_on_bridge: Some(5) },
+                indexes: onemac_rules::Indexes { interface: 2, macvlan_on_bridge: Some(5) },
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
         // This case has few slices because docs/ruleset.md uses it as an example.
         (
             "v4-v6",
-            Wanted {
+            DesiredState {
                 second_mask: true,
                 slices: 16,
                 services: vec![Service {
@@ -330,45 +330,45 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
                         (12, SliceState::Moving),
                     ]
                     .into(),
-                    ..everything()
+                    ..catch_all()
                 }],
-                lease: Some(Lease { timeout: Duration::from_millis(800), ..kept_lease() }),
+                lease: Some(Lease { timeout: Duration::from_millis(800), ..golden_lease() }),
                 longest_lease: Duration::from_millis(800),
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
         (
             "v6",
-            Wanted {
-                lease: Some(kept_lease()),
+            DesiredState {
+                lease: Some(golden_lease()),
                 gossip: Some("[2001:db8::11]:7946".parse().unwrap()),
                 ..wanted(&["2001:db8::53"])
             },
         ),
         (
             "services",
-            Wanted {
+            DesiredState {
                 slices: 16,
                 services: services(),
-                elsewhere: elsewhere(),
-                lease: Some(kept_lease()),
+                remote_connections: remote_connections(),
+                lease: Some(golden_lease()),
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
         // A VIP that is served by a dedicated host.
         (
             "whole-address",
-            Wanted {
-                lease: Some(kept_lease()),
+            DesiredState {
+                lease: Some(golden_lease()),
                 slices: 16,
                 services: vec![
                     Service {
                         ports: Some(Vec::new()),
                         vips: vec!["192.0.2.54".parse().unwrap(), "2001:db8::53".parse().unwrap()],
                         slices: (0..16).map(|slice| (slice, SliceState::Own)).collect(),
-                        ..Service::everything("second", true)
+                        ..Service::catch_all("second", true)
                     },
-                    everything(),
+                    catch_all(),
                 ],
                 ..wanted(&["192.0.2.53", "192.0.2.54", "2001:db8::53"])
             },
@@ -376,8 +376,8 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
         // Services with different affinities.
         (
             "affinity",
-            Wanted {
-                lease: Some(kept_lease()),
+            DesiredState {
+                lease: Some(golden_lease()),
                 slices: 16,
                 services: services()
                     .into_iter()
@@ -390,20 +390,20 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
         // One service that is fully tracked, one that is untracked, and the catch-all service.
         (
             "track",
-            Wanted {
-                lease: Some(kept_lease()),
+            DesiredState {
+                lease: Some(golden_lease()),
                 slices: 16,
                 services: vec![
                     Service {
                         ports: Some(vec![(Protocol::Udp, 53)]),
                         datagrams_tracked: true,
-                        ..Service::everything("dns", false)
+                        ..Service::catch_all("dns", false)
                     },
                     Service {
                         ports: Some(vec![(Protocol::Tcp, 25), (Protocol::Udp, 500)]),
-                        ..Service::everything("mail", false)
+                        ..Service::catch_all("mail", false)
                     },
-                    everything(),
+                    catch_all(),
                 ],
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
@@ -411,39 +411,39 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
         // UDP sessions that are preserved like connections, and protocols without ports.
         (
             "sessions",
-            Wanted {
-                lease: Some(kept_lease()),
+            DesiredState {
+                lease: Some(golden_lease()),
                 slices: 16,
-                elsewhere: elsewhere(),
+                remote_connections: remote_connections(),
                 services: vec![
                     Service {
                         ports: Some(vec![(Protocol::Udp, 500)]),
                         portless: vec![(50, "esp"), (47, "gre")],
                         datagrams_tracked: true,
                         sessions: true,
-                        ..Service::everything("vpn", true)
+                        ..Service::catch_all("vpn", true)
                     },
-                    everything(),
+                    catch_all(),
                 ],
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
-        ("addresses", Wanted { lease: Some(kept_lease()), slices: 16, ..by_address() }),
+        ("addresses", DesiredState { lease: Some(golden_lease()), slices: 16, ..by_address() }),
         // A multicast cluster MAC, which no interface can have.
         (
             "igmp",
-            Wanted {
+            DesiredState {
                 second_mask: true,
                 slices: 16,
-                lease: Some(kept_lease()),
+                lease: Some(golden_lease()),
                 cluster_mac: MacAddr([0x01, 0x00, 0x5e, 0x7f, 2, 53]),
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
         (
             "director",
-            Wanted {
-                lease: Some(kept_lease()),
+            DesiredState {
+                lease: Some(golden_lease()),
                 slices: 16,
                 services: services(),
                 forwards: forwards(),
@@ -453,9 +453,9 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
         ),
         (
             "gateway",
-            Wanted {
+            DesiredState {
                 second_mask: true,
-                lease: Some(kept_lease()),
+                lease: Some(golden_lease()),
                 slices: 16,
                 // Use a single port, so that a reply identifies the port that its client connected to. A `dns` server
                 // replies from the same port.
@@ -473,7 +473,7 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
                         servers: vec![RealServer {
                             name: "10.0.0.3_80".into(),
                             id: 7,
-                            at: ServerPlace::Address {
+                            at: ServerLocation::Address {
                                 address: [10, 0, 0, 3].into(),
                                 port: Some(80),
                                 masquerade: false,
@@ -493,8 +493,8 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
         // The same setup with IPVS, which tracks the connections itself.
         (
             "gateway-ipvs",
-            Wanted {
-                lease: Some(kept_lease()),
+            DesiredState {
+                lease: Some(golden_lease()),
                 slices: 16,
                 services: services(),
                 forwards: forwards()
@@ -509,8 +509,8 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
         // The same port on different VIPs: forwarded by each method, and also served locally.
         (
             "director-addresses",
-            Wanted {
-                lease: Some(kept_lease()),
+            DesiredState {
+                lease: Some(golden_lease()),
                 slices: 16,
                 services: by_address().services,
                 forwards: forwards()
@@ -524,18 +524,18 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
         // Marks for a service on some of the VIPs, and for the catch-all service.
         (
             "marks",
-            Wanted {
-                lease: Some(kept_lease()),
+            DesiredState {
+                lease: Some(golden_lease()),
                 slices: 16,
-                forwards: by_marks(&[("ns", 7), ("default", 8)]),
+                forwards: ipvs_mark_forwards(&[("ns", 7), ("default", 8)]),
                 ..by_address()
             },
         ),
         // All ports are forwarded.
         (
             "director-all",
-            Wanted {
-                lease: Some(kept_lease()),
+            DesiredState {
+                lease: Some(golden_lease()),
                 slices: 16,
                 services: services(),
                 forwards: [Forwarding::Direct, Forwarding::Nat]
@@ -557,10 +557,10 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
         ),
         (
             "32-vips",
-            Wanted {
-                lease: Some(kept_lease()),
+            DesiredState {
+                lease: Some(golden_lease()),
                 slices: 1024,
-                services: vec![everything().owning((0..1024).step_by(4))],
+                services: vec![catch_all().owning((0..1024).step_by(4))],
                 ..wanted(&many)
             },
         ),
@@ -568,6 +568,6 @@ pub fn golden_cases() -> Vec<(&'static str, Wanted)> {
 }
 
 /// Returns a state with one IPv4 and one IPv6 VIP.
-pub fn both() -> Wanted {
+pub fn dual_stack() -> DesiredState {
     wanted(&["192.0.2.53", "2001:db8::53"])
 }

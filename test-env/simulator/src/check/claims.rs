@@ -2,7 +2,7 @@
 
 use onemac_core::report::{HostState, Report};
 
-use crate::clock::At;
+use crate::clock::SimTime;
 use crate::mask::Mask;
 use crate::name::name;
 use crate::world::{Violation, World};
@@ -11,11 +11,11 @@ use crate::world::{Violation, World};
 pub(super) fn check(world: &World, i: usize) -> Result<(), Violation> {
     let host = &world.hosts[i];
     let Some(node) = host.node.as_ref().filter(|_| host.emptied) else { return Ok(()) };
-    let accepts = world.accepts(i);
+    let accepts = world.accepted_slices(i);
     if accepts.is_empty() {
         return Ok(());
     }
-    let claims = Mask::of(&node.own_claims(), &world.config.services, world.config.slices);
+    let claims = Mask::from_claims(&node.own_claims(), &world.config.services, world.config.slices);
     let unknown = accepts.minus(&claims);
     match unknown.is_empty() {
         true => Ok(()),
@@ -24,20 +24,20 @@ pub(super) fn check(world: &World, i: usize) -> Result<(), Violation> {
 }
 
 /// Checks the same for a report at the moment it is published. A host that has left must not accept anything.
-pub(super) fn published(world: &World, number: usize, report: &Report) -> Option<Violation> {
-    let accepts = world.accepts(number);
+pub(super) fn check_published_report(world: &World, number: usize, report: &Report) -> Option<Violation> {
+    let accepts = world.accepted_slices(number);
     if accepts.is_empty() {
         return None;
     }
     let said = match report.state {
         HostState::Left => Mask::default(),
-        _ => Mask::of(&report.claims, &world.config.services, world.config.slices),
+        _ => Mask::from_claims(&report.claims, &world.config.services, world.config.slices),
     };
     let unsaid = accepts.minus(&said);
     (!unsaid.is_empty()).then(|| violation(world.now, number, "does not say that it accepts", &unsaid))
 }
 
-fn violation(at: At, host: usize, what: &str, slices: &Mask) -> Violation {
+fn violation(at: SimTime, host: usize, what: &str, slices: &Mask) -> Violation {
     let slices: Vec<u32> = slices.iter().collect();
     Violation { at, property: "words cover deeds", text: format!("{} {what} {slices:?}", name(host)) }
 }

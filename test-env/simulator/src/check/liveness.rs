@@ -8,43 +8,43 @@
 use std::time::Duration;
 
 use onemac_core::node::Partition;
-use onemac_decisions::reachability::LOSSY_PATIENCE;
+use onemac_decisions::reachability::LOSSY_PEER_TIMEOUT;
 
-use crate::clock::{At, MS, nanos};
-use crate::config::{Config, slowest};
+use crate::clock::{MS, SimTime, nanos};
+use crate::config::{Config, on_slowest_clock};
 use crate::mask::Mask;
 use crate::name::{index, name};
-use crate::network::Damage;
+use crate::network::Impairment;
 use crate::world::{Host, Violation, World};
 
 #[derive(Debug, Default)]
 pub(super) struct Liveness {
     /// Time of the last change, or the last time at which every servable slice was served.
-    since: At,
+    since: SimTime,
 }
 
 /// Returns the time within which a host must notice that its routers only reply to other hosts, and hand over its
 /// slices.
-pub fn cut_off_bound(config: &Config) -> At {
-    slowest(Duration::from_secs(5) + config.timing.heartbeat * 12)
+pub fn cut_off_bound(config: &Config) -> SimTime {
+    on_slowest_clock(Duration::from_secs(5) + config.timing.heartbeat * 12)
 }
 
 /// Returns the time bound that applies under the world's current faults.
-pub fn bound(world: &World) -> At {
+pub fn bound(world: &World) -> SimTime {
     let config = &world.config;
     let agents = || world.hosts.iter().filter_map(|host| Some((host, host.node.as_ref()?)));
     let more = |(host, agent): (&Host, &onemac_decisions::agent::Agent)| match () {
-        () if host.port != Default::default() => slowest(LOSSY_PATIENCE),
-        () if host.deaf > 0 && !host.unplugged => slowest(agent.isolation_limit()),
-        () if host.is_useless() && !host.unplugged => cut_off_bound(config),
+        () if host.port != Default::default() => on_slowest_clock(LOSSY_PEER_TIMEOUT),
+        () if host.cannot_receive > 0 && !host.unplugged => on_slowest_clock(agent.isolation_timeout()),
+        () if host.has_broken_client_path() && !host.unplugged => cut_off_bound(config),
         () => 0,
     };
     // On an idle network, the first client frame arrives later.
-    config.healing_bound() + config.frames_every_ms * MS + agents().map(more).max().unwrap_or(0)
+    config.recovery_bound() + config.frames_every_ms * MS + agents().map(more).max().unwrap_or(0)
 }
 
 impl Liveness {
-    pub(super) fn stirs(&mut self, now: At) {
+    pub(super) fn on_disturbance(&mut self, now: SimTime) {
         self.since = now;
     }
 
@@ -66,8 +66,7 @@ impl Liveness {
 
 /// Returns whether the bound applies under the current faults.
 fn is_covered(world: &World) -> bool {
-    let agents =
-        || world.hosts.iter().filter_map(|host| Some((host.version, host.node.as_ref()?.definition())));
+    let agents = || world.hosts.iter().filter_map(|host| Some((host.version, host.node.as_ref()?.config())));
     let is_working = |host: &Host| {
         host.kernel.refuses == 0
             && host.kernel.stuck_until.max(host.kernel.no_renewals_until).max(host.paused_until) <= world.now
@@ -82,8 +81,8 @@ fn is_covered(world: &World) -> bool {
 
 /// Returns the slices that a healthy host could serve and that no reachable host serves.
 fn unserved(world: &World) -> Vec<u32> {
-    let serves = world.serves();
-    let reachable = world.hosts.iter().zip(&serves).filter(|(host, _)| !host.is_useless());
+    let serves = world.served_slices();
+    let reachable = world.hosts.iter().zip(&serves).filter(|(host, _)| !host.has_broken_client_path());
     let served = reachable.fold(Mask::default(), |all, (_, slices)| all.or(slices));
     let slices = world.config.slices;
     if served.len() == slices * world.config.services.len() as u32 {
@@ -91,23 +90,26 @@ fn unserved(world: &World) -> Vec<u32> {
     }
     let is_healthy = |host: usize| {
         let h = &world.hosts[host];
-        h.node.is_some() && !h.is_leaving() && !h.is_useless() && h.port == <(Damage, Damage)>::default()
+        h.node.is_some()
+            && !h.is_leaving()
+            && !h.has_broken_client_path()
+            && h.port == <(Impairment, Impairment)>::default()
     };
     let Some(agent) =
         (0..world.hosts.len()).find(|host| is_healthy(*host)).and_then(|h| world.hosts[h].node.as_ref())
     else {
         return Vec::new();
     };
-    let cluster = agent.definitions.start().cluster;
+    let cluster = agent.configs.start_params().cluster;
     let has_quorum = world.config.partition == Partition::Serve
-        || Partition::Majority.suffices(&cluster, |host| index(host).is_some_and(is_healthy));
+        || Partition::Majority.allows_serving(&cluster, |host| index(host).is_some_and(is_healthy));
     let mut members = world.members(is_healthy);
-    members.values_mut().for_each(|member| (member.eligible, member.blind) = (true, false));
+    members.values_mut().for_each(|member| (member.eligible, member.no_delivery) = (true, false));
     // While a host runs release 0.1, drained hosts and hosts with zero weight serve no clients.
     if !(0..world.hosts.len())
         .any(|host| world.config.is_earlier_release(host) && cluster.hosts.contains_key(&name(host)))
     {
-        members.values_mut().for_each(|member| member.serve_last());
+        members.values_mut().for_each(|member| member.set_last_resort());
     }
     let servable = cluster
         .services

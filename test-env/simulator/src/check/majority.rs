@@ -4,15 +4,15 @@
 
 use onemac_core::node::Partition;
 
-use crate::clock::{At, MS};
-use crate::config::{Config, slowest};
+use crate::clock::{MS, SimTime};
+use crate::config::{Config, on_slowest_clock};
 use crate::name::name;
 use crate::world::{Violation, World};
 
 #[derive(Debug, Default)]
 pub(super) struct Majority {
     asked: bool,
-    lease: At,
+    lease: SimTime,
 }
 
 impl Majority {
@@ -21,17 +21,17 @@ impl Majority {
             asked: config.partition == Partition::Majority,
             // The lease in real time on the slowest clock, plus the delay with which kernels notice that it has
             // expired.
-            lease: slowest(config.timing.lease) + 12 * MS,
+            lease: on_slowest_clock(config.timing.lease) + 12 * MS,
         }
     }
 
     pub(super) fn check(&self, world: &World, host: usize) -> Result<(), Violation> {
-        if !self.asked || world.accepts(host).is_empty() {
+        if !self.asked || world.accepted_slices(host).is_empty() {
             return Ok(());
         }
         let all = world.hosts.len();
         let since = world.now.saturating_sub(self.lease);
-        let fresh = |other: usize| other == host || world.knowledge.known(host, other) >= since;
+        let fresh = |other: usize| other == host || world.knowledge.last_report_time(host, other) >= since;
         let count = (0..all).filter(|&h| fresh(h)).count();
         // Host 0 sorts first by name, because there are at most ten hosts.
         if count * 2 > all || count * 2 == all && fresh(0) {

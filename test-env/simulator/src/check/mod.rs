@@ -1,5 +1,6 @@
 //! Invariant checkers that together observe a simulated world. Each file contains one checker.
 
+mod blast_radius;
 mod claims;
 mod fence;
 pub mod liveness;
@@ -7,24 +8,23 @@ mod majority;
 mod owners;
 mod resets;
 mod served;
-mod share;
 
 use onemac_core::node::Event as Decision;
 use onemac_core::report::Report;
 
-use self::owners::Owners;
-use crate::clock::At;
+use self::owners::OwnershipChecker;
+use crate::clock::SimTime;
 use crate::config::Config;
-use crate::fault::Planned;
+use crate::fault::PlannedFault;
 use crate::mask::Mask;
-use crate::world::{Excused, Moved, Observer, Violation, World};
+use crate::world::{Observer, ToleratedOverlaps, Violation, World, WorldChange};
 
 /// The checkers for the first phase of a run.
 #[derive(Debug, Default)]
 pub struct Checks {
-    owners: Owners,
+    owners: OwnershipChecker,
     majority: majority::Majority,
-    share: share::Share,
+    share: blast_radius::BlastRadiusChecker,
     served: served::Served,
     liveness: liveness::Liveness,
     found: Option<Violation>,
@@ -32,11 +32,11 @@ pub struct Checks {
 
 impl Checks {
     /// Creates the checkers for a run with this plan.
-    pub fn new(config: &Config, plan: &[Planned]) -> Self {
+    pub fn new(config: &Config, plan: &[PlannedFault]) -> Self {
         Checks {
-            owners: Owners::new(config, plan.iter().any(|p| p.fault.can_part())),
+            owners: OwnershipChecker::new(config, plan.iter().any(|p| p.fault.can_partition())),
             majority: majority::Majority::new(config),
-            share: share::Share::new(config, plan),
+            share: blast_radius::BlastRadiusChecker::new(config, plan),
             ..Checks::default()
         }
     }
@@ -44,22 +44,22 @@ impl Checks {
 
 impl Observer for Checks {
     fn is_due(&self) -> bool {
-        self.found.is_some() || self.owners.excuses_now()
+        self.found.is_some() || self.owners.has_overlap()
     }
 
-    fn check(&mut self, world: &World, moved: Moved) -> Result<(), Violation> {
+    fn check(&mut self, world: &World, moved: WorldChange) -> Result<(), Violation> {
         if let Some(found) = self.found.take() {
             return Err(found);
         }
         self.owners.check(world)?;
-        if moved != Moved::Nothing {
+        if moved != WorldChange::Nothing {
             resets::check(world)?;
         }
         self.share.check(world, moved)?;
         let hosts = match moved {
-            Moved::Nothing => return Ok(()),
-            Moved::Kernel(host) => host..host + 1,
-            Moved::Time => {
+            WorldChange::Nothing => return Ok(()),
+            WorldChange::Kernel(host) => host..host + 1,
+            WorldChange::Time => {
                 self.served.check(world)?;
                 self.liveness.check(world)?;
                 0..world.hosts.len()
@@ -73,33 +73,33 @@ impl Observer for Checks {
         Ok(())
     }
 
-    fn stirs(&mut self, world: &World) {
-        self.share.stirs(world);
-        self.served.stirs(world.now);
-        self.liveness.stirs(world.now);
+    fn on_disturbance(&mut self, world: &World) {
+        self.share.on_disturbance(world);
+        self.served.on_disturbance(world.now);
+        self.liveness.on_disturbance(world.now);
     }
 
-    fn heals(&mut self) -> bool {
+    fn on_heal(&mut self) -> bool {
         self.share.disarm()
     }
 
-    fn ends(&mut self, host: usize) {
-        self.share.ends(host);
+    fn on_agent_exit(&mut self, host: usize) {
+        self.share.on_agent_exit(host);
     }
 
-    fn decided(&mut self, host: usize, decision: &Decision, now: At) {
-        self.share.decided(host, decision, now);
+    fn on_decision(&mut self, host: usize, decision: &Decision, now: SimTime) {
+        self.share.on_decision(host, decision, now);
     }
 
-    fn published(&mut self, world: &World, host: usize, report: &Report) {
-        self.found = self.found.take().or(claims::published(world, host, report));
+    fn on_publish(&mut self, world: &World, host: usize, report: &Report) {
+        self.found = self.found.take().or(claims::check_published_report(world, host, report));
     }
 
-    fn closed(&mut self, host: usize, cut: &Mask, now: At) {
-        self.share.closed(host, cut, now);
+    fn on_connections_cut(&mut self, host: usize, cut: &Mask, now: SimTime) {
+        self.share.on_connections_cut(host, cut, now);
     }
 
-    fn excused(&self) -> Excused {
-        self.owners.excused()
+    fn tolerated_overlaps(&self) -> ToleratedOverlaps {
+        self.owners.tolerated_overlaps()
     }
 }

@@ -8,46 +8,46 @@
 use onemac_core::node::Partition;
 use onemac_core::service::Mode;
 
-use crate::clock::At;
+use crate::clock::SimTime;
 use crate::config::Config;
 use crate::mask::Mask;
 use crate::name::name;
-use crate::world::{Excused, Violation, World};
+use crate::world::{ToleratedOverlaps, Violation, World};
 
 /// Checker for slices that have two owners.
 #[derive(Debug, Default)]
-pub struct Owners {
+pub struct OwnershipChecker {
     excuses: bool,
     /// Start of the current tolerated overlap between two hosts.
-    overlap: Option<At>,
-    excused: Excused,
+    overlap: Option<SimTime>,
+    excused: ToleratedOverlaps,
 }
 
-impl Owners {
+impl OwnershipChecker {
     /// Creates the checker. `partitions` specifies whether the run may cut links.
     pub fn new(config: &Config, partitions: bool) -> Self {
-        Owners {
+        OwnershipChecker {
             excuses: partitions && config.partition == Partition::Serve,
             overlap: None,
-            excused: Excused::default(),
+            excused: ToleratedOverlaps::default(),
         }
     }
 
     /// Returns the overlaps that have been tolerated so far because of a partition.
-    pub fn excused(&self) -> Excused {
+    pub fn tolerated_overlaps(&self) -> ToleratedOverlaps {
         self.excused
     }
 
     /// Returns whether two hosts currently accept the same slice, which requires rechecking. An overlap can only start
     /// with a kernel change, but it can stop being tolerated at any time.
-    pub(super) fn excuses_now(&self) -> bool {
+    pub(super) fn has_overlap(&self) -> bool {
         self.overlap.is_some()
     }
 
     /// Checks all hosts, because a change in one kernel can make another host serve a slice by relaying packets to it.
     pub(super) fn check(&mut self, world: &World) -> Result<(), Violation> {
         let all = world.hosts.len();
-        let accepts: Vec<Mask> = world.serves();
+        let accepts: Vec<Mask> = world.served_slices();
         let mut overlap = false;
         for a in (0..all).filter(|&a| !accepts[a].is_empty()) {
             for b in (0..all).filter(|&b| b != a) {
@@ -94,7 +94,13 @@ impl Owners {
                 serves.iter().enumerate().filter_map(|(host, mask)| Some((host, one(mask)?))).collect();
             for (j, &(a, of_a)) in serving.iter().enumerate() {
                 for &(b, of_b) in &serving[j + 1..] {
-                    if self.excuses && apart(world, &world.deciders(of_a, a), &world.deciders(of_b, b)) {
+                    if self.excuses
+                        && are_partitioned(
+                            world,
+                            &world.responsible_hosts(of_a, a),
+                            &world.responsible_hosts(of_b, b),
+                        )
+                    {
                         continue;
                     }
                     return Err(Violation {
@@ -111,12 +117,12 @@ impl Owners {
     /// Returns whether the hosts responsible for `a` and `b` serving a slice were partitioned from each other. The
     /// responsible host is the serving host itself if it accepts the slice, and otherwise the host that relays it.
     fn is_excused(&self, world: &World, slice: u32, a: usize, b: usize) -> bool {
-        let (for_a, for_b) = (world.deciders(slice, a), world.deciders(slice, b));
-        apart(world, &for_a, &for_b)
+        let (for_a, for_b) = (world.responsible_hosts(slice, a), world.responsible_hosts(slice, b));
+        are_partitioned(world, &for_a, &for_b)
     }
 }
 
 /// Returns whether every host in `these` is partitioned from every host in `those`.
-fn apart(world: &World, these: &[usize], those: &[usize]) -> bool {
-    these.iter().all(|&x| those.iter().all(|&y| world.knowledge.is_excused(x, y, world.now)))
+fn are_partitioned(world: &World, these: &[usize], those: &[usize]) -> bool {
+    these.iter().all(|&x| those.iter().all(|&y| world.knowledge.is_tolerated(x, y, world.now)))
 }

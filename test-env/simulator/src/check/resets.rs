@@ -12,7 +12,7 @@
 
 use onemac_decisions::agent::Agent;
 
-use crate::kernel::{Holds, Kernel};
+use crate::kernel::{InstalledSlices, Kernel};
 use crate::mask::Mask;
 use crate::name::name;
 use crate::world::{Violation, World};
@@ -20,19 +20,21 @@ use crate::world::{Violation, World};
 pub(super) fn check(world: &World) -> Result<(), Violation> {
     for (i, host) in world.hosts.iter().enumerate() {
         let alive = host.kernel.alive.and(&host.kernel.holds.connections);
-        if alive.is_empty() || !host.kernel.is_open(host.clock.read(world.now)) {
+        if alive.is_empty() || !host.kernel.is_lease_valid(host.clock.read(world.now)) {
             continue;
         }
         for (o, other) in world.hosts.iter().enumerate().filter(|&(o, _)| o != i) {
             let both = reset_by(&other.kernel.holds, &alive, i, &host.kernel);
-            let knew_nothing =
-                || other.kernel.is_behind() && world.knowledge.could_not_know(o, i, other.kernel.decided);
-            let names_it = |agent: &Agent| agent.definitions.in_force().host(&name(i)).is_some();
+            let knew_nothing = || {
+                other.kernel.has_pending_changes()
+                    && world.knowledge.could_not_know(o, i, other.kernel.decided)
+            };
+            let names_it = |agent: &Agent| agent.configs.active().host(&name(i)).is_some();
             let is_unheard_of = || host.node.is_none() && other.node.as_ref().is_some_and(|a| !names_it(a));
             if both.is_empty()
                 || is_unheard_of()
                 || knew_nothing()
-                || !other.kernel.is_open(other.clock.read(world.now))
+                || !other.kernel.is_lease_valid(other.clock.read(world.now))
                 || world.knowledge.could_not_know(o, i, world.now)
             {
                 continue;
@@ -49,12 +51,13 @@ pub(super) fn check(world: &World) -> Result<(), Violation> {
 }
 
 /// Returns the slices of `alive` whose newest connection on host `i` is reset by a kernel with this state.
-fn reset_by(holds: &Holds, alive: &Mask, i: usize, kernel: &Kernel) -> Mask {
+fn reset_by(holds: &InstalledSlices, alive: &Mask, i: usize, kernel: &Kernel) -> Mask {
     let mut reset = alive.and(&holds.resets);
-    let unsure = alive.and(&holds.heir);
+    let unsure = alive.and(&holds.successor);
     if !unsure.is_empty() {
-        let listed =
-            |slice: u32| holds.elsewhere.get(&(i, slice)).is_some_and(|&at| at >= kernel.newest(slice));
+        let listed = |slice: u32| {
+            holds.elsewhere.get(&(i, slice)).is_some_and(|&at| at >= kernel.newest_connection(slice))
+        };
         unsure.iter().filter(|&slice| !listed(slice)).for_each(|slice| reset.insert(slice));
     }
     reset

@@ -1,16 +1,16 @@
 //! Faults and their schedule. A plan is a plain list derived from a seed, so any subset of it can be run on its own.
 
-mod dealt;
-mod lasting;
+mod generator;
+mod persistent;
 
 use std::fmt;
 
-pub use self::dealt::plan;
-use crate::clock::{At, MS};
-use crate::network::Damage;
+pub use self::generator::plan;
+use crate::clock::{MS, SimTime};
+use crate::network::Impairment;
 
 /// A set of hosts, in which bit `i` represents host `i`.
-pub type Hosts = u64;
+pub type HostSet = u64;
 
 /// A fault or an operator action.
 ///
@@ -28,14 +28,14 @@ pub enum Fault {
     /// An operator issues a command for a host. It is issued on that host or, in an admin run, often on the next one.
     Command { host: usize, command: AdminCommand },
     /// The health check fails for the service with the given index.
-    Ill { host: usize, service: usize, ms: u64 },
+    Unhealthy { host: usize, service: usize, ms: u64 },
     /// The agent is not scheduled, as with SIGSTOP or on an overloaded machine. The kernel may continue to process its
     /// requests.
-    Pause { host: usize, ms: u64, kernel_goes_on: bool },
+    Pause { host: usize, ms: u64, kernel_continues: bool },
     /// All packets from some hosts to others are lost.
-    Cut { from: Hosts, to: Hosts, ms: u64 },
+    Cut { from: HostSet, to: HostSet, ms: u64 },
     /// From now on, the network loses and duplicates packets, and delays one in ten by up to `slow_ms`.
-    Weather { loss: u64, doubles: u64, slow_ms: u64 },
+    DegradedNetwork { loss: u64, duplicates: u64, slow_ms: u64 },
     /// From now on, a kernel takes up to `slow_ms` to apply a change and rejects some changes.
     Kernel { host: usize, slow_ms: u64, refuses: u64 },
     /// A kernel stops applying changes.
@@ -43,28 +43,28 @@ pub enum Fault {
     /// The service interface loses its carrier. This also affects gossip if it uses the same interface.
     Unplug { host: usize, ms: u64, gossip_too: bool },
     /// A host receives neither datagrams nor client frames.
-    Deaf { host: usize, ms: u64 },
+    CannotReceive { host: usize, ms: u64 },
     /// A host cannot send datagrams or frames, but still receives them.
-    Mute { host: usize, ms: u64 },
+    CannotSend { host: usize, ms: u64 },
     /// Client frames do not reach a host, but gossip does. With `by_nobody`, the other hosts' frames do not reach it
     /// either, and gossip uses a different network.
-    Unreached { host: usize, ms: u64, by_nobody: bool },
+    NoDelivery { host: usize, ms: u64, peer_frames_too: bool },
     /// IPv6 client frames do not reach a host.
-    HalfDeaf { host: usize, ms: u64 },
+    NoIpv6Delivery { host: usize, ms: u64 },
     /// A host's delivery probes do not reach any other host, but all its other traffic does. This must not disrupt the
     /// host.
-    Muffled { host: usize, ms: u64 },
+    ProbesLost { host: usize, ms: u64 },
     /// A host's replies to clients are lost, along with all its other frames. Its datagrams still arrive, and it
     /// receives everything.
-    AnswersVanish { host: usize, ms: u64 },
+    RepliesLost { host: usize, ms: u64 },
     /// A kernel rejects lease renewals but accepts all other changes.
     NoRenewals { host: usize, ms: u64 },
     /// Individual links lose some packets and delay the rest by `late_ms`.
-    Link { from: Hosts, to: Hosts, loss: u64, late_ms: u64, ms: u64 },
+    Link { from: HostSet, to: HostSet, loss: u64, late_ms: u64, ms: u64 },
     /// Messages larger than `bytes` are lost.
-    Narrow { from: Hosts, to: Hosts, bytes: u64, ms: u64 },
+    SizeLimit { from: HostSet, to: HostSet, bytes: u64, ms: u64 },
     /// A host's switch port impairs inbound and outbound packets independently.
-    Port { host: usize, into: Damage, out: Damage, ms: u64 },
+    Port { host: usize, into: Impairment, out: Impairment, ms: u64 },
     /// Old reports from host `of` are delivered to host `to` again, in their original order.
     Replay { of: usize, to: usize, ms: u64 },
     /// A host's wall clock jumps forward. Its kernel accepts no traffic until the agent sets a new lease expiry time.
@@ -76,18 +76,18 @@ pub enum Fault {
     /// otherwise.
     NoCheckpoint { host: usize, ms: u64, removed: bool },
     /// A config file (see [`crate::files`]) is installed on a host.
-    Edit { host: usize, definition: u8 },
+    Edit { host: usize, config: u8 },
     /// A config file is installed on a host, followed by `onemac reload`.
-    Stage { host: usize, definition: u8 },
+    Stage { host: usize, config: u8 },
     /// A config file is distributed with `onemac apply`.
-    Apply { host: usize, definition: u8 },
+    Apply { host: usize, config: u8 },
     /// The agent is terminated if it is running, and an agent with the next protocol version is started.
     Upgrade { host: usize },
     /// As soon as no slices are moving, the agent replaces itself and resumes its incarnation.
     Restart { host: usize },
     /// From now on, a cluster with a different name runs on the service network. Its host has the same name as one of
     /// ours and may share our secret.
-    Stranger { named: usize, has_secret: bool },
+    ForeignCluster { named: usize, has_secret: bool },
     /// A machine outside the cluster replies to address resolution requests for the VIP.
     ForeignOwner { ms: u64 },
     /// The router reboots. On a network without one, the only known neighbour is unplugged.
@@ -105,12 +105,14 @@ impl Fault {
     }
 
     /// Returns the hosts that could each be the sole cause of the fault. The set is empty if no single host can be.
-    pub fn culprits(&self, all: Hosts) -> Hosts {
-        let one = |hosts: Hosts| if hosts.count_ones() == 1 { hosts } else { 0 };
+    pub fn culprits(&self, all: HostSet) -> HostSet {
+        let one = |hosts: HostSet| if hosts.count_ones() == 1 { hosts } else { 0 };
         match *self {
-            Fault::Weather { .. } | Fault::RouterDown { .. } | Fault::OldSecret { .. } => 0,
-            Fault::Stranger { .. } | Fault::ForeignOwner { .. } => all,
-            Fault::Cut { from, to, .. } | Fault::Link { from, to, .. } | Fault::Narrow { from, to, .. } => {
+            Fault::DegradedNetwork { .. } | Fault::RouterDown { .. } | Fault::OldSecret { .. } => 0,
+            Fault::ForeignCluster { .. } | Fault::ForeignOwner { .. } => all,
+            Fault::Cut { from, to, .. }
+            | Fault::Link { from, to, .. }
+            | Fault::SizeLimit { from, to, .. } => {
                 // If only some hosts receive a host's messages, the others disagree about which hosts are up.
                 // Conversely, a host that receives client packets but nothing from its peers cannot know that they are
                 // up and can hear it. It then serves all slices, so they must not.
@@ -122,17 +124,17 @@ impl Fault {
             | Fault::Start { host, .. }
             | Fault::Leave { host }
             | Fault::Command { host, .. }
-            | Fault::Ill { host, .. }
+            | Fault::Unhealthy { host, .. }
             | Fault::Pause { host, .. }
             | Fault::Kernel { host, .. }
             | Fault::KernelStuck { host, .. }
             | Fault::Unplug { host, .. }
-            | Fault::Deaf { host, .. }
-            | Fault::Mute { host, .. }
-            | Fault::Unreached { host, .. }
-            | Fault::HalfDeaf { host, .. }
-            | Fault::Muffled { host, .. }
-            | Fault::AnswersVanish { host, .. }
+            | Fault::CannotReceive { host, .. }
+            | Fault::CannotSend { host, .. }
+            | Fault::NoDelivery { host, .. }
+            | Fault::NoIpv6Delivery { host, .. }
+            | Fault::ProbesLost { host, .. }
+            | Fault::RepliesLost { host, .. }
             | Fault::Edit { host, .. }
             | Fault::Apply { host, .. }
             | Fault::Port { host, .. }
@@ -146,54 +148,54 @@ impl Fault {
     }
 
     /// Returns whether the fault may prevent two hosts from hearing each other.
-    pub fn can_part(&self) -> bool {
+    pub fn can_partition(&self) -> bool {
         matches!(
             self,
             Fault::Cut { .. }
                 | Fault::Unplug { gossip_too: true, .. }
-                | Fault::Deaf { .. }
-                | Fault::Mute { .. }
+                | Fault::CannotReceive { .. }
+                | Fault::CannotSend { .. }
                 | Fault::Link { .. }
-                | Fault::Narrow { .. }
+                | Fault::SizeLimit { .. }
                 | Fault::Port { .. }
         )
     }
 
     /// Returns whether this is an action by an operator on a healthy cluster or by a machine outside it. Such actions
     /// must not disrupt any host.
-    pub fn is_order(&self) -> bool {
+    pub fn is_benign(&self) -> bool {
         matches!(
             self,
             Fault::Leave { .. }
                 | Fault::Command { .. }
-                | Fault::Ill { .. }
+                | Fault::Unhealthy { .. }
                 | Fault::Restart { .. }
                 | Fault::Stage { .. }
-                | Fault::Stranger { .. }
+                | Fault::ForeignCluster { .. }
                 | Fault::ForeignOwner { .. }
                 | Fault::Start { incarnation: Incarnation::Later, .. }
         )
     }
 
     /// Returns the fault's duration in milliseconds, or 0 if it does not end by itself.
-    pub fn lasts_ms(&self) -> u64 {
+    pub fn duration_ms(&self) -> u64 {
         match *self {
-            Fault::Ill { ms, .. }
+            Fault::Unhealthy { ms, .. }
             | Fault::Pause { ms, .. }
             | Fault::Cut { ms, .. }
             | Fault::KernelStuck { ms, .. }
             | Fault::Unplug { ms, .. }
-            | Fault::Deaf { ms, .. }
-            | Fault::Mute { ms, .. }
-            | Fault::Unreached { ms, .. }
-            | Fault::HalfDeaf { ms, .. }
-            | Fault::Muffled { ms, .. }
-            | Fault::AnswersVanish { ms, .. }
+            | Fault::CannotReceive { ms, .. }
+            | Fault::CannotSend { ms, .. }
+            | Fault::NoDelivery { ms, .. }
+            | Fault::NoIpv6Delivery { ms, .. }
+            | Fault::ProbesLost { ms, .. }
+            | Fault::RepliesLost { ms, .. }
             | Fault::ForeignOwner { ms }
             | Fault::RouterDown { ms }
             | Fault::NoRenewals { ms, .. }
             | Fault::Link { ms, .. }
-            | Fault::Narrow { ms, .. }
+            | Fault::SizeLimit { ms, .. }
             | Fault::Port { ms, .. }
             | Fault::Replay { ms, .. }
             | Fault::NoCheckpoint { ms, .. } => ms,
@@ -224,20 +226,20 @@ pub enum Incarnation {
     /// incarnation if the checkpoint is unusable.
     Same,
     /// A higher incarnation and a different cluster configuration.
-    OtherDefinition,
+    OtherConfig,
 }
 
 /// A fault and the time at which it is scheduled.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Planned {
+pub struct PlannedFault {
     /// Time of the fault.
-    pub at: At,
+    pub at: SimTime,
     /// The fault.
     pub fault: Fault,
 }
 
 /// Formats the fault in the syntax used by scenario tests, so that a failing run can be turned into a test.
-impl fmt::Display for Planned {
+impl fmt::Display for PlannedFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "at({}, Fault::{:?}),", self.at / MS, self.fault)
     }

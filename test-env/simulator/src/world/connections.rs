@@ -4,34 +4,34 @@ use onemac_core::node::{ConntrackScan, Input};
 use onemac_core::report::Claims;
 
 use super::World;
-use crate::config::CONNECTIONS_END;
+use crate::config::CONNECTIONS_CLOSE_PERMILLE;
 use crate::mask::Mask;
 
 impl World {
     /// Drops the connections of a host whose lease has expired, because other hosts may have responded to them by now.
-    pub(super) fn connections_die(&mut self, host: usize) {
+    pub(super) fn drop_connections_if_expired(&mut self, host: usize) {
         let h = &mut self.hosts[host];
-        if !h.kernel.is_open(h.clock.read(self.now)) {
+        if !h.kernel.is_lease_valid(h.clock.read(self.now)) {
             h.kernel.alive = Mask::default();
         }
     }
 
     /// Opens and closes connections, and lets agents scan conntrack.
-    pub(super) fn connections_come_and_go(&mut self) {
-        let serves = self.serves();
+    pub(super) fn churn_connections(&mut self) {
+        let serves = self.served_slices();
         for (host, served) in serves.iter().enumerate() {
-            self.connections_die(host);
+            self.drop_connections_if_expired(host);
             // A leaving host waits for its last connection to close, which takes forever in runs where connections
             // never close.
             let leaves = self.hosts[host].is_leaving() && self.config.connections_end > 0;
-            let least = if leaves { CONNECTIONS_END } else { 0 };
-            let gone = self.dice.chance(self.config.connections_end.max(least));
+            let least = if leaves { CONNECTIONS_CLOSE_PERMILLE } else { 0 };
+            let gone = self.rng.chance(self.config.connections_end.max(least));
             let kernel = &mut self.hosts[host].kernel;
             // Connections in slices that are neither accepted nor moving are refused and permanently lost.
             let reached = kernel.holds.accepted.or(&kernel.holds.connections).or(&kernel.holds.incoming);
             let cut = kernel.alive.minus(&reached);
             if !cut.is_empty() {
-                self.observer.closed(host, &cut, self.now);
+                self.observer.on_connections_cut(host, &cut, self.now);
             }
             kernel.alive = kernel.alive.and(&reached);
             kernel.connect(served, self.now);
@@ -39,9 +39,9 @@ impl World {
                 kernel.alive = Mask::default();
             }
             let moves = |h: &super::Host| {
-                h.node.as_ref().is_some_and(|n| n.moving().values().any(|slices| !slices.is_empty()))
+                h.node.as_ref().is_some_and(|n| n.moving_slices().values().any(|slices| !slices.is_empty()))
             };
-            if moves(&self.hosts[host]) && self.hosts[host].awake(self.now) && self.dice.chance(200) {
+            if moves(&self.hosts[host]) && self.hosts[host].is_running(self.now) && self.rng.chance(200) {
                 self.scan_conntrack(host);
             }
         }

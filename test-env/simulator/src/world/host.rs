@@ -3,40 +3,40 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use onemac_config::Definition;
+use onemac_config::ClusterConfig;
 use onemac_core::connection_lists::ConnectionLists;
-use onemac_core::node::{Checkpoint, Input, Node, Start};
+use onemac_core::delivery::Delivery;
+use onemac_core::node::{Checkpoint, Input, Node, StartParams};
 use onemac_core::report::{HostState, Report, Stamp};
-use onemac_core::sight::Sight;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
-use onemac_decisions::definitions::{Definitions, History, Kept, Named};
+use onemac_decisions::configs::{Configs, HashedConfig, History, SavedState};
 use onemac_decisions::frames::Frames;
 use onemac_decisions::message::VERSION;
-use onemac_decisions::operator::Decided;
+use onemac_decisions::operator::OperatorOverrides;
 
-use super::probes::Seen;
-use super::{Event, Moved, World};
-use crate::clock::{At, Clock, MS, nanos};
-use crate::config::slowest;
-use crate::dice::Dice;
+use super::probes::LastProbeTimes;
+use super::{Event, World, WorldChange};
+use crate::clock::{Clock, MS, SimTime, nanos};
+use crate::config::on_slowest_clock;
 use crate::fault::Incarnation;
-use crate::files::{ODD, OLD_SECRET, SECRET};
-use crate::kernel::{Holds, Kernel, Work};
+use crate::files::{NO_OP_CHANGE, OLD_SECRET, SECRET};
+use crate::kernel::{InstalledSlices, Kernel, KernelRequest};
 use crate::mask::Mask;
 use crate::name::name;
-use crate::network::{Damage, Datagram, Newest};
+use crate::network::{Datagram, Impairment, NewestConnection};
+use crate::rng::SimRng;
 
 /// Delay before a failed checkpoint write is retried.
-const KEEP_AGAIN: At = 1000 * MS;
+const CHECKPOINT_RETRY_DELAY: SimTime = 1000 * MS;
 
 /// The files that an agent leaves in its run directory, besides the checkpoint.
 #[derive(Default)]
 struct RunFiles {
     /// The active configuration, or `None` if the agent has cleaned up everything it created.
-    in_force: Option<Named>,
-    kept: Kept,
-    decided: Decided,
+    in_force: Option<HashedConfig>,
+    kept: SavedState,
+    decided: OperatorOverrides,
 }
 
 /// State of a host. The agent's part of it is lost when the agent crashes.
@@ -51,48 +51,48 @@ pub struct Host {
     /// Sequence number of the current or most recent agent.
     pub agent: u64,
     /// When the agent started. The transport rejects earlier reports as replays.
-    pub(super) began: At,
+    pub(super) began: SimTime,
     /// Whether the kernel has applied this agent's first request, which clears the previous slice states.
     pub emptied: bool,
     /// Time until which the agent is paused.
-    pub paused_until: At,
+    pub paused_until: SimTime,
     /// Time of the agent's last heartbeat, on the host's clock.
     pub last_sent: Time,
     /// Number of active faults that prevent the host from receiving anything.
-    pub deaf: u32,
+    pub cannot_receive: u32,
     /// Number of active faults that prevent the host's datagrams and frames from being delivered.
-    pub mute: u32,
+    pub cannot_send: u32,
     /// Number of active faults that prevent client frames from reaching the host.
-    pub unreached: u32,
+    pub no_delivery: u32,
     /// Number of active faults that prevent other hosts' messages from reaching the service interface, while they still
     /// arrive by other paths.
-    pub off_the_wire: u32,
+    pub off_segment: u32,
     /// Number of active faults that prevent IPv6 client frames from reaching the host.
-    pub unreached6: u32,
+    pub no_ipv6_delivery: u32,
     /// Number of active faults that prevent the host's delivery probes from reaching any other host.
-    pub muffled: u32,
+    pub probes_lost: u32,
     /// Time since which the host's replies to clients have been lost.
-    pub answers_vanish: Option<At>,
+    pub replies_lost_since: Option<SimTime>,
     /// Whether the agent knows of a machine that already responds for the VIP.
-    pub(super) is_answered: bool,
+    pub(super) vip_in_use: bool,
     /// Hosts that are unknown to the agent's socket. It neither sends datagrams to them nor reads datagrams from them.
     pub(super) unknown: Vec<usize>,
     run_files: RunFiles,
     /// Time of the last delivery probe from each host.
-    pub(super) seen: Seen,
+    pub(super) seen: LastProbeTimes,
     /// The probe results that were last passed to the agent.
-    pub(super) sight: Sight,
+    pub(super) delivery: Delivery,
     /// Number of active faults that make each service's health check fail.
-    pub ill: Vec<u32>,
+    pub health_failures: Vec<u32>,
     /// Whether the service interface has no carrier.
     pub unplugged: bool,
     pub(super) plugs: u32,
     /// Earliest time at which the agent is notified of the next frame on its service interface.
-    frames_from: At,
+    frames_from: SimTime,
     /// Time until which checkpoint writes fail.
-    pub no_checkpoint_until: At,
+    pub no_checkpoint_until: SimTime,
     /// Whether the last checkpoint could not be written.
-    pub(super) forgetful: bool,
+    pub(super) checkpoint_failed: bool,
     /// Number of the config file on the host's disk.
     pub file: u8,
     /// Whether the agent is replacing itself, in which case a new configuration has to wait.
@@ -100,20 +100,20 @@ pub struct Host {
     /// Protocol version of the binary.
     pub version: u8,
     /// Whether the agent runs with a configuration that differs from the cluster's.
-    pub other_definition: bool,
-    pub(super) wake: Option<At>,
+    pub other_config: bool,
+    pub(super) wake: Option<SimTime>,
     /// Time until which frames are buffered so that they can be read in one batch.
-    pub(super) rests_until: At,
+    pub(super) batch_until: SimTime,
     /// Packets waiting to be read by the agent.
     pub(super) socket: Vec<Datagram>,
     /// Kernel replies and frame notifications that arrived while the agent was paused.
-    pub(super) answers: Vec<Input>,
-    pub(super) kernel_goes_on: bool,
+    pub(super) pending_inputs: Vec<Input>,
+    pub(super) kernel_continues: bool,
     pub(super) kernel_turn: u64,
     /// Sequence numbers of the other hosts' agents, as known to this agent.
     pub(super) agents: BTreeMap<usize, u64>,
     /// Inbound and outbound impairments of the host's switch port.
-    pub port: (Damage, Damage),
+    pub port: (Impairment, Impairment),
     /// Whether a client on a network without a router is in the ARP table.
     pub(super) knows_neighbour: bool,
     /// The config's generation on the host's disk.
@@ -122,45 +122,48 @@ pub struct Host {
     pub(super) has_old_secret: bool,
     pub(super) uses_old_secret: bool,
     /// For each peer, the earliest time at which the agent is notified again that its datagrams fail authentication.
-    pub(super) unauthenticated_from: BTreeMap<usize, At>,
+    pub(super) unauthenticated_from: BTreeMap<usize, SimTime>,
     /// Time at which each of this host's reports was sent.
-    pub(super) said: BTreeMap<Stamp, At>,
+    pub(super) report_times: BTreeMap<Stamp, SimTime>,
     /// The newest report from each host that has been passed to the core.
-    pub(super) given: BTreeMap<usize, Arc<Report>>,
+    pub(super) latest_reports: BTreeMap<usize, Arc<Report>>,
     /// Connection lists received from other hosts.
-    pub(super) lists: ConnectionLists<Newest>,
+    pub(super) lists: ConnectionLists<NewestConnection>,
     /// Hosts that the agent has seen go down and that have not come back.
-    pub(super) gone: BTreeSet<usize>,
+    pub(super) down_hosts: BTreeSet<usize>,
     /// Slices whose connections were lost with a failed host, as far as the agent could know.
     pub(super) orphaned: Mask,
     /// When this agent learned of the most recent of those failures.
-    pub(super) deaths_known_since: At,
+    pub(super) deaths_known_since: SimTime,
     /// The previous agent's checkpoint.
     pub(super) checkpoint: Option<Box<Checkpoint>>,
     pub(super) greatest_incarnation: u64,
 }
 
 impl Host {
-    pub(super) fn new(dice: &mut Dice, drift_ppm: u64) -> Self {
-        let fast_ppm = dice.roll(2 * drift_ppm + 1) as i64 - drift_ppm as i64;
-        let origin = dice.between(1_000, 1_000_000) * MS;
+    pub(super) fn new(rng: &mut SimRng, drift_ppm: u64) -> Self {
+        let fast_ppm = rng.below(2 * drift_ppm + 1) as i64 - drift_ppm as i64;
+        let origin = rng.between(1_000, 1_000_000) * MS;
         Host {
             clock: Clock { origin, fast_ppm },
-            kernel: Kernel { late: dice.roll(11) * MS, slow_ms: 3, ..Kernel::default() },
-            kernel_goes_on: true,
+            kernel: Kernel { late: rng.below(11) * MS, slow_ms: 3, ..Kernel::default() },
+            kernel_continues: true,
             version: VERSION,
             ..Host::default()
         }
     }
 
     /// Returns whether client packets reach the host.
-    pub fn is_reached(&self) -> bool {
-        self.deaf == 0 && self.unreached == 0 && !self.unplugged
+    pub fn receives_client_traffic(&self) -> bool {
+        self.cannot_receive == 0 && self.no_delivery == 0 && !self.unplugged
     }
 
     /// Returns whether some clients cannot reach the host or do not receive its replies.
-    pub fn is_useless(&self) -> bool {
-        !self.is_reached() || self.unreached6 > 0 || self.mute > 0 || self.answers_vanish.is_some()
+    pub fn has_broken_client_path(&self) -> bool {
+        !self.receives_client_traffic()
+            || self.no_ipv6_delivery > 0
+            || self.cannot_send > 0
+            || self.replies_lost_since.is_some()
     }
 
     /// Whether the agent is handing its slices over.
@@ -169,12 +172,12 @@ impl Host {
     }
 
     /// Removes the previous agent's checkpoint and the operator overrides that it saved for its successor.
-    pub(super) fn forget(&mut self) {
-        (self.checkpoint, self.run_files.decided) = (None, Decided::default());
+    pub(super) fn clear_saved_state(&mut self) {
+        (self.checkpoint, self.run_files.decided) = (None, OperatorOverrides::default());
     }
 
     /// Returns whether an agent is running and not paused.
-    pub fn awake(&self, now: At) -> bool {
+    pub fn is_running(&self, now: SimTime) -> bool {
         self.node.is_some() && self.paused_until <= now
     }
 }
@@ -185,21 +188,21 @@ impl World {
         if self.hosts[host].node.is_some() {
             return;
         }
-        let file = self.file(if kind == Incarnation::OtherDefinition { ODD } else { self.hosts[host].file });
+        let file =
+            self.file(if kind == Incarnation::OtherConfig { NO_OP_CHANGE } else { self.hosts[host].file });
         let run_files = std::mem::take(&mut self.hosts[host].run_files);
         let RunFiles { in_force, kept, decided } =
             if kind == Incarnation::Same { run_files } else { RunFiles::default() };
         // After a crash, the active configuration stays in effect and the file is loaded as if by a reload.
-        let in_force =
-            in_force.filter(|_| !self.hosts[host].other_definition).unwrap_or_else(|| file.clone());
-        let Some(me) = in_force.definition.host(&name(host)).cloned() else { return };
-        let unread = Some(file).filter(|file| file.whole != in_force.whole);
-        let kept = Kept { history: Some(self.hosts[host].history), ..kept };
-        let definitions = Definitions::new(in_force, SECRET, me, String::new(), kept);
-        self.tell(|| format!("{} starts", name(host)));
-        self.kernel_finishes(host);
+        let in_force = in_force.filter(|_| !self.hosts[host].other_config).unwrap_or_else(|| file.clone());
+        let Some(me) = in_force.config.host(&name(host)).cloned() else { return };
+        let unread = Some(file).filter(|file| file.full_id != in_force.full_id);
+        let kept = SavedState { history: Some(self.hosts[host].history), ..kept };
+        let configs = Configs::new(in_force, SECRET, me, String::new(), kept);
+        self.log(|| format!("{} starts", name(host)));
+        self.flush_kernel_queue(host);
         if kind != Incarnation::Same {
-            self.observer.ends(host);
+            self.observer.on_agent_exit(host);
         }
         let h = &mut self.hosts[host];
         h.restarting = false;
@@ -208,190 +211,192 @@ impl World {
         h.began = self.now;
         let incarnation = match kind {
             Incarnation::Earlier => (h.greatest_incarnation / 2).max(1) + h.agent,
-            Incarnation::Later | Incarnation::OtherDefinition | Incarnation::Same => {
+            Incarnation::Later | Incarnation::OtherConfig | Incarnation::Same => {
                 h.greatest_incarnation + 1000
             }
         };
         h.greatest_incarnation = h.greatest_incarnation.max(incarnation);
         let now = h.clock.read(self.now);
         let c = &self.config;
-        let start = Start {
+        let start = StartParams {
             incarnation,
-            leftover: h.kernel.holds.told.clone(),
+            leftover: h.kernel.holds.requested.clone(),
             lease_until: Some(h.kernel.lease_until),
             // If checkpoint writes are currently failing, the stored checkpoint may be older than the last report.
             checkpoint: h
                 .checkpoint
                 .take()
                 .filter(|_| kind == Incarnation::Same && self.now >= h.no_checkpoint_until),
-            ..definitions.start()
+            ..configs.start_params()
         };
         let mut node = Node::start(start, now);
         if let Some(rule) = c.mutation {
-            node.break_rule(rule);
+            node.disable_rule(rule);
         }
         let run = ((host as u64) << 32 | h.agent).to_le_bytes();
         h.emptied = node.state() != HostState::Joining;
         let goes_on = h.emptied;
         // An agent that resumes an incarnation knows about the host failures that its predecessor recorded.
-        if !goes_on || h.forgetful {
+        if !goes_on || h.checkpoint_failed {
             h.orphaned = Mask::default();
         }
-        h.gone.clear();
+        h.down_hosts.clear();
         h.deaths_known_since = self.now;
         h.uses_old_secret = h.has_old_secret;
         h.unauthenticated_from.clear();
         let secret = if h.uses_old_secret { OLD_SECRET } else { SECRET };
-        let frames = Frames::new(&definitions.in_force().cluster, &[secret], [0; 6]);
-        let mut agent = Agent::new(now, node, definitions, frames, run);
-        agent.exchange.set_own_network(c.own_network);
+        let frames = Frames::new(&configs.active().cluster, &[secret], [0; 6]);
+        let mut agent = Agent::new(now, node, configs, frames, run);
+        agent.exchange.set_dedicated_network(c.own_network);
         agent.exchange.set_version(h.version);
-        agent.begin(now, Some(h.kernel.lease_until), decided);
+        agent.restore(now, Some(h.kernel.lease_until), decided);
         if c.is_earlier_release(host) {
-            agent.set_plain();
+            agent.set_legacy();
         }
         h.node = Some(agent);
-        (h.sight, h.is_answered) = (Sight::default(), false);
-        h.other_definition = kind == Incarnation::OtherDefinition;
+        (h.delivery, h.vip_in_use) = (Delivery::default(), false);
+        h.other_config = kind == Incarnation::OtherConfig;
         h.wake = None;
         h.frames_from = 0;
         let version = h.version;
-        let takes = self.takes(host);
+        let takes = self.kernel_latency(host);
         match goes_on {
-            true => self.knowledge.runs(host, self.now, takes),
-            false => self.knowledge.starts(host, version, self.now, takes),
+            true => self.knowledge.record_resume(host, self.now, takes),
+            false => self.knowledge.record_start(host, version, self.now, takes),
         }
-        self.follow_peers(host);
-        self.ask_for_address(host);
+        self.update_unknown_peers(host);
+        self.check_vip_in_use(host);
         self.follow_up(host);
         if let Some(file) = unread {
-            self.reload(host, &file.definition, false);
+            self.reload(host, &file.config, false);
         }
         if self.hosts[host].unplugged {
             self.feed(host, Input::Link { up: false });
         }
         // Report health check results immediately, because an agent that resumes its incarnation may have outdated
         // ones.
-        self.tell_healths(host);
+        self.report_all_health(host);
     }
 
     /// Kills the agent. Only the first of its queued kernel requests may still be applied.
-    pub(super) fn agent_dies(&mut self, host: usize) {
-        if self.agent_goes(host).is_some() {
+    pub(super) fn crash_agent(&mut self, host: usize) {
+        if self.remove_agent(host).is_some() {
             let h = &mut self.hosts[host];
-            h.kernel.queue.truncate(usize::from(self.dice.chance(500)));
-            (h.kernel_goes_on, h.paused_until) = (true, 0);
+            h.kernel.queue.truncate(usize::from(self.rng.chance(500)));
+            (h.kernel_continues, h.paused_until) = (true, 0);
         }
     }
 
     /// Cuts a host's power. Its kernel stops immediately and its run directory is lost.
     pub(super) fn power_cut(&mut self, host: usize) {
-        self.agent_dies(host);
+        self.crash_agent(host);
         let h = &mut self.hosts[host];
         h.kernel.queue.clear();
-        (h.kernel.holds, h.kernel.lease_until) = (Holds::default(), Time(0));
+        (h.kernel.holds, h.kernel.lease_until) = (InstalledSlices::default(), Time(0));
         (h.run_files, h.checkpoint, h.knows_neighbour) = (RunFiles::default(), None, false);
-        self.connections_die(host);
+        self.drop_connections_if_expired(host);
     }
 
     /// Shuts the agent down gracefully and removes everything it created. The last host leaves its kernel state in
     /// place until the lease expires.
-    pub(super) fn agent_ends(&mut self, host: usize) {
-        self.tell(|| format!("{} ends", name(host)));
-        self.observer.ends(host);
-        let Some(agent) = self.agent_goes(host) else { return };
+    pub(super) fn stop_agent(&mut self, host: usize) {
+        self.log(|| format!("{} ends", name(host)));
+        self.observer.on_agent_exit(host);
+        let Some(agent) = self.remove_agent(host) else { return };
         let h = &mut self.hosts[host];
-        h.checkpoint = agent.left_behind().filter(|_| agent.lease_until > Some(h.clock.read(self.now)));
+        h.checkpoint = agent.exit_checkpoint().filter(|_| agent.lease_until > Some(h.clock.read(self.now)));
         if h.checkpoint.is_none() {
             h.run_files.in_force = None;
-            self.ask_kernel(host, Work::Clear);
+            self.queue_kernel_request(host, KernelRequest::Clear);
         }
     }
 
-    fn agent_goes(&mut self, host: usize) -> Option<Agent> {
+    fn remove_agent(&mut self, host: usize) -> Option<Agent> {
         let h = &mut self.hosts[host];
         let agent = h.node.take()?;
         h.greatest_incarnation = h.greatest_incarnation.max(agent.incarnation());
-        h.history = agent.definitions.kept().history.unwrap_or_default();
-        let in_force = Some(agent.definitions.named().clone());
-        h.run_files = RunFiles { in_force, kept: agent.definitions.kept().clone(), decided: agent.decided() };
+        h.history = agent.configs.saved_state().history.unwrap_or_default();
+        let in_force = Some(agent.configs.active_with_digests().clone());
+        h.run_files =
+            RunFiles { in_force, kept: agent.configs.saved_state().clone(), decided: agent.overrides() };
         (h.wake, h.lists) = (None, ConnectionLists::default());
         h.socket.clear();
-        h.answers.clear();
-        h.given.clear();
-        self.knowledge.stops(host, self.now);
+        h.pending_inputs.clear();
+        h.latest_reports.clear();
+        self.knowledge.record_stop(host, self.now);
         Some(agent)
     }
 
     /// Queues a request for a host's kernel.
-    pub(super) fn ask_kernel(&mut self, host: usize, work: Work) {
+    pub(super) fn queue_kernel_request(&mut self, host: usize, work: KernelRequest) {
         let idle = self.hosts[host].kernel.queue.is_empty();
         let agent = self.hosts[host].agent;
         self.hosts[host].kernel.queue.push_back((agent, work));
         if idle {
-            self.next_work(host);
+            self.schedule_kernel(host);
         }
     }
 
-    pub(super) fn next_work(&mut self, host: usize) {
-        let takes = self.dice.between(200, self.hosts[host].kernel.slow_ms * 1000) * 1000;
+    pub(super) fn schedule_kernel(&mut self, host: usize) {
+        let takes = self.rng.between(200, self.hosts[host].kernel.slow_ms * 1000) * 1000;
         let h = &mut self.hosts[host];
         h.kernel_turn += 1;
         let turn = h.kernel_turn;
         let at = self.now.max(h.kernel.stuck_until) + takes;
-        self.at(at, Event::Kernel { host, turn });
+        self.schedule(at, Event::Kernel { host, turn });
     }
 
     /// Applies all queued requests, because reading the kernel's rules waits for them to complete.
-    fn kernel_finishes(&mut self, host: usize) {
+    fn flush_kernel_queue(&mut self, host: usize) {
         self.hosts[host].kernel.stuck_until = 0;
         while !self.hosts[host].kernel.queue.is_empty() {
             let turn = self.hosts[host].kernel_turn;
-            self.kernel_works(host, turn);
+            self.process_kernel_request(host, turn);
         }
     }
 
     /// Applies the first request in a kernel's queue.
-    pub(super) fn kernel_works(&mut self, host: usize, turn: u64) -> Moved {
+    pub(super) fn process_kernel_request(&mut self, host: usize, turn: u64) -> WorldChange {
         let h = &mut self.hosts[host];
         if h.kernel_turn != turn || h.kernel.queue.is_empty() {
-            return Moved::Nothing;
+            return WorldChange::Nothing;
         }
-        if h.kernel.stuck_until > self.now || (h.paused_until > self.now && !h.kernel_goes_on) {
+        if h.kernel.stuck_until > self.now || (h.paused_until > self.now && !h.kernel_continues) {
             let until = h.kernel.stuck_until.max(h.paused_until);
-            let takes = self.dice.between(200, 3000) * 1000;
-            self.at(until + takes, Event::Kernel { host, turn });
-            return Moved::Nothing;
+            let takes = self.rng.between(200, 3000) * 1000;
+            self.schedule(until + takes, Event::Kernel { host, turn });
+            return WorldChange::Nothing;
         }
-        let Some((agent, work)) = h.kernel.queue.pop_front() else { return Moved::Nothing };
+        let Some((agent, work)) = h.kernel.queue.pop_front() else { return WorldChange::Nothing };
         if !h.kernel.queue.is_empty() {
-            self.next_work(host);
+            self.schedule_kernel(host);
         }
         self.counts.commits += 1;
-        self.connections_die(host);
+        self.drop_connections_if_expired(host);
         let h = &mut self.hosts[host];
         // Use the newer lease from a later request if there is one, as the agent's netfilter thread does.
         let newer =
             h.kernel.queue.iter().rev().filter(|(by, _)| *by == agent).find_map(|(_, work)| work.lease());
         match work {
-            Work::Renew(_) if newer.is_some() => {}
-            Work::Clear => {
-                (h.kernel.holds, h.kernel.lease_until) = (Holds::default(), Time(0));
+            KernelRequest::Renew(_) if newer.is_some() => {}
+            KernelRequest::Clear => {
+                (h.kernel.holds, h.kernel.lease_until) = (InstalledSlices::default(), Time(0));
             }
-            Work::Renew(until) => {
-                let refused = self.now < h.kernel.no_renewals_until || self.dice.chance(h.kernel.refuses);
+            KernelRequest::Renew(until) => {
+                let refused = self.now < h.kernel.no_renewals_until || self.rng.chance(h.kernel.refuses);
                 if !refused {
                     (h.kernel.lease_until, h.kernel.jumped) = (until, false);
-                    self.kernel_answers(host, agent, Input::Renewed { until });
+                    self.deliver_kernel_reply(host, agent, Input::Renewed { until });
                 }
             }
-            Work::Apply(change, elsewhere, decided) => {
-                let refused = self.dice.chance(h.kernel.refuses);
+            KernelRequest::Apply(change, elsewhere, decided) => {
+                let refused = self.rng.chance(h.kernel.refuses);
                 let lease_until = newer.unwrap_or(change.lease_until);
                 // A change that is reported as failed may still have been applied, with only the reply lost.
-                if !refused || self.dice.chance(200) {
+                if !refused || self.rng.chance(200) {
                     let c = &self.config;
-                    h.kernel.holds = Holds::of(&change.slices, elsewhere, &c.services, c.slices);
+                    h.kernel.holds =
+                        InstalledSlices::from_states(&change.slices, elsewhere, &c.services, c.slices);
                     h.kernel.decided = decided;
                     h.kernel.lease_until = lease_until.unwrap_or_default();
                     h.kernel.jumped = false;
@@ -399,48 +404,48 @@ impl World {
                 }
                 if refused {
                     // The agent retries the request one heartbeat later.
-                    let takes = self.takes(host);
-                    self.knowledge.delayed(host, self.now, takes);
+                    let takes = self.kernel_latency(host);
+                    self.knowledge.record_kernel_delay(host, self.now, takes);
                 }
-                self.kernel_answers(host, agent, Input::Committed { change: change.id, ok: !refused });
+                self.deliver_kernel_reply(host, agent, Input::Committed { change: change.id, ok: !refused });
                 if let Some(until) = lease_until.filter(|_| !refused) {
-                    self.kernel_answers(host, agent, Input::Renewed { until });
+                    self.deliver_kernel_reply(host, agent, Input::Renewed { until });
                 }
             }
         }
-        Moved::Kernel(host)
+        WorldChange::Kernel(host)
     }
 
     /// Returns the maximum time until a host's kernel applies a decision that its agent makes now.
-    pub(super) fn takes(&self, host: usize) -> At {
+    pub(super) fn kernel_latency(&self, host: usize) -> SimTime {
         let heartbeats = self.config.timing.heartbeat * 2;
-        slowest(heartbeats) + self.hosts[host].kernel.takes(self.now)
+        on_slowest_clock(heartbeats) + self.hosts[host].kernel.max_latency(self.now)
     }
 
-    fn kernel_answers(&mut self, host: usize, agent: u64, answer: Input) {
+    fn deliver_kernel_reply(&mut self, host: usize, agent: u64, answer: Input) {
         let h = &mut self.hosts[host];
         if h.agent != agent || h.node.is_none() {
             return;
         }
         match h.paused_until > self.now {
-            true => h.answers.push(answer),
+            true => h.pending_inputs.push(answer),
             false => self.feed(host, answer),
         }
     }
 
     /// Delivers a frame to the service interface. The agent is notified at most once per heartbeat, and a paused agent
     /// is notified when it resumes.
-    pub(super) fn framed(&mut self, host: usize) {
+    pub(super) fn notify_frame(&mut self, host: usize) {
         let h = &mut self.hosts[host];
         if h.node.is_none() || self.now < h.frames_from {
             return;
         }
         // Use a fixed schedule, as the real binary does, so that a frame that arrives slightly early still counts.
-        let heartbeat = h.clock.lasts(self.config.timing.heartbeat);
+        let heartbeat = h.clock.to_real_duration(self.config.timing.heartbeat);
         h.frames_from =
             if self.now < h.frames_from + heartbeat { h.frames_from } else { self.now } + heartbeat;
         match h.paused_until > self.now {
-            true => h.answers.push(Input::Frame),
+            true => h.pending_inputs.push(Input::Frame),
             false => self.feed(host, Input::Frame),
         }
     }
@@ -456,42 +461,44 @@ impl World {
         let settled = h.node.as_ref().is_some_and(|node| node.is_settled()) && h.kernel.queue.is_empty();
         if !awake || !settled {
             let again = self.now + nanos(self.config.timing.heartbeat) / 4;
-            return self.at(again, Event::Restart { host, agent });
+            return self.schedule(again, Event::Restart { host, agent });
         }
-        let file = Definition::clone(&self.file(h.file).definition);
+        let file = ClusterConfig::clone(&self.file(h.file).config);
         let h = &self.hosts[host];
-        let (now, file) = (h.clock.read(self.now), Some(file).filter(|_| !h.other_definition));
+        let (now, file) = (h.clock.read(self.now), Some(file).filter(|_| !h.other_config));
         if h.node.as_ref().is_some_and(|agent| agent.ensure_restartable(now, file).is_err()) {
             return;
         }
         if let Some(checkpoint) = h.node.as_ref().and_then(|node| node.checkpoint()) {
-            self.keep(host, Some(checkpoint));
+            self.save_checkpoint(host, Some(checkpoint));
         }
-        self.agent_dies(host);
+        self.crash_agent(host);
         self.hosts[host].restarting = true;
-        let at = self.now + self.dice.between(5, 30) * MS;
-        self.at(at, Event::Start { host, incarnation: Incarnation::Same });
+        let at = self.now + self.rng.between(5, 30) * MS;
+        self.schedule(at, Event::Start { host, incarnation: Incarnation::Same });
     }
 
     /// Writes an agent's checkpoint, or schedules a retry if that fails.
-    pub(super) fn keep(&mut self, host: usize, checkpoint: Option<Box<Checkpoint>>) {
+    pub(super) fn save_checkpoint(&mut self, host: usize, checkpoint: Option<Box<Checkpoint>>) {
         let h = &mut self.hosts[host];
-        h.forgetful = self.now < h.no_checkpoint_until;
-        match h.forgetful {
+        h.checkpoint_failed = self.now < h.no_checkpoint_until;
+        match h.checkpoint_failed {
             true => {
-                let (at, agent) = (h.no_checkpoint_until + KEEP_AGAIN, h.agent);
-                self.at(at, Event::Keep { host, agent });
+                let (at, agent) = (h.no_checkpoint_until + CHECKPOINT_RETRY_DELAY, h.agent);
+                self.schedule(at, Event::RetryCheckpoint { host, agent });
             }
             false => h.checkpoint = checkpoint,
         }
     }
 
-    pub(super) fn keep_again(&mut self, host: usize, agent: u64) {
+    pub(super) fn retry_checkpoint(&mut self, host: usize, agent: u64) {
         let h = &self.hosts[host];
-        let Some(node) = h.node.as_ref().filter(|_| h.agent == agent && h.forgetful) else { return };
+        let Some(node) = h.node.as_ref().filter(|_| h.agent == agent && h.checkpoint_failed) else { return };
         match h.paused_until > self.now {
-            true => self.at(h.paused_until + KEEP_AGAIN, Event::Keep { host, agent }),
-            false => self.keep(host, node.saved_checkpoint()),
+            true => {
+                self.schedule(h.paused_until + CHECKPOINT_RETRY_DELAY, Event::RetryCheckpoint { host, agent })
+            }
+            false => self.save_checkpoint(host, node.saved_checkpoint()),
         }
     }
 
@@ -501,14 +508,14 @@ impl World {
             return;
         }
         self.hosts[host].paused_until = 0;
-        self.hosts[host].kernel_goes_on = true;
-        let takes = self.takes(host);
-        self.knowledge.runs(host, self.now, takes);
+        self.hosts[host].kernel_continues = true;
+        let takes = self.kernel_latency(host);
+        self.knowledge.record_resume(host, self.now, takes);
         let (answers, socket) = {
             let h = &mut self.hosts[host];
-            (std::mem::take(&mut h.answers), std::mem::take(&mut h.socket))
+            (std::mem::take(&mut h.pending_inputs), std::mem::take(&mut h.socket))
         };
-        let order = self.dice.roll(6);
+        let order = self.rng.below(6);
         for what in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]][order as usize] {
             match what {
                 0 => self.feed(host, Input::Tick),
@@ -518,6 +525,6 @@ impl World {
         }
         let up = !self.hosts[host].unplugged;
         self.feed(host, Input::Link { up });
-        self.tell_healths(host);
+        self.report_all_health(host);
     }
 }

@@ -18,8 +18,8 @@ const RECORDS: usize = 60;
 impl World {
     /// Sends a host's own report. Returns whether the cluster has any other hosts.
     pub(super) fn publish(&mut self, host: usize, report: &Report, outgoing: Outgoing) -> bool {
-        self.show(|observer, world| observer.published(world, host, report));
-        self.hosts[host].said.insert(report.stamp, self.now);
+        self.with_observer(|observer, world| observer.on_publish(world, host, report));
+        self.hosts[host].report_times.insert(report.stamp, self.now);
         let agent = self.hosts[host].node.iter().filter(|_| outgoing.broadcast);
         let frames =
             agent.flat_map(|agent| outgoing.messages.iter().flat_map(|message| agent.frames.sign(message)));
@@ -55,7 +55,7 @@ impl World {
 
     /// Authenticates a datagram as the real binary does. A datagram addressed to a different agent gets a greeting in
     /// reply.
-    fn is_for(&mut self, host: usize, from: usize, agents: (u64, u64)) -> bool {
+    fn authenticate(&mut self, host: usize, from: usize, agents: (u64, u64)) -> bool {
         let h = &mut self.hosts[host];
         let is_ours = agents.1 == h.agent;
         if is_ours {
@@ -77,31 +77,31 @@ impl World {
                     self.fails_authentication(host, from);
                 }
                 Content::Datagram { agents, bytes } => {
-                    if self.hosts[host].node.is_some() && self.is_for(host, from, agents) {
+                    if self.hosts[host].node.is_some() && self.authenticate(host, from, agents) {
                         messages.extend(bytes.map(|bytes| (name(from), bytes)));
                     }
                 }
-                Content::Ask(ask) => self.asked(host, from, &ask),
-                Content::List(list) => self.listed(host, from, &list),
+                Content::ConnectionRequest(ask) => self.handle_list_request(host, from, &ask),
+                Content::List(list) => self.handle_list(host, from, &list),
                 Content::Command(id, command) => {
-                    self.step(host, |agent, now| agent.take_command(now, name(from), id, command))
+                    self.step(host, |agent, now| agent.handle_forwarded_command(now, name(from), id, command))
                 }
                 Content::Reply(id, result) => {
-                    self.step(host, |agent, _| agent.take_reply(&name(from), id, result))
+                    self.step(host, |agent, _| agent.handle_reply(&name(from), id, result))
                 }
             }
         }
         let h = &mut self.hosts[host];
         let Some(agent) = h.node.as_mut().filter(|_| messages.len() + frames.len() > 0) else { return };
         let now = h.clock.read(self.now);
-        agent.record(true);
+        agent.set_recording(true);
         let framed = agent.frames.read(now, &frames).into_iter().map(|message| (Via::Frame, message));
         agent
             .receive(now, framed.chain(messages.iter().map(|(from, bytes)| (Via::Datagram(from), &**bytes))));
-        let inputs = agent.take_record();
-        agent.record(false);
+        let inputs = agent.take_recording();
+        agent.set_recording(false);
         for (_, input) in inputs {
-            self.note_heard(host, input);
+            self.record_received(host, input);
         }
         self.follow_up(host);
     }
@@ -116,37 +116,37 @@ impl World {
     }
 
     /// Records the reports that a core has received.
-    fn note_heard(&mut self, host: usize, input: Input) {
+    fn record_received(&mut self, host: usize, input: Input) {
         match input {
-            Input::Heard(reports) => {
+            Input::ReportsReceived(reports) => {
                 for heard in reports {
                     let Some(of) = index(&heard.report.host) else { continue };
-                    self.learns(host, of, heard.stamp);
-                    self.tell(|| format!("  {} hears {} {:?}", name(host), name(of), heard.stamp));
-                    self.hosts[host].given.insert(of, Arc::clone(&heard.report));
+                    self.update_knowledge(host, of, heard.stamp);
+                    self.log(|| format!("  {} hears {} {:?}", name(host), name(of), heard.stamp));
+                    self.hosts[host].latest_reports.insert(of, Arc::clone(&heard.report));
                 }
             }
             Input::OtherVersion { host: of, stamp, .. } => {
-                self.tell(|| format!("  {} hears another version: {of} {stamp:?}", name(host)));
+                self.log(|| format!("  {} hears another version: {of} {stamp:?}", name(host)));
                 if let Some(of) = index(&of) {
-                    self.learns(host, of, stamp);
+                    self.update_knowledge(host, of, stamp);
                 }
             }
             _ => {}
         }
     }
 
-    fn learns(&mut self, host: usize, of: usize, stamp: Stamp) {
-        let takes = self.takes(host);
-        if let Some(&said) = self.hosts[of].said.get(&stamp) {
-            self.knowledge.reached(host, of, (stamp.incarnation, said), self.now, takes);
+    fn update_knowledge(&mut self, host: usize, of: usize, stamp: Stamp) {
+        let takes = self.kernel_latency(host);
+        if let Some(&said) = self.hosts[of].report_times.get(&stamp) {
+            self.knowledge.record_update(host, of, (stamp.incarnation, said), self.now, takes);
         }
     }
 
     /// Records some of a host's frames for later replay.
     fn record(&mut self, host: usize, bytes: &Rc<[u8]>) {
         if let Some(records) = self.records.get_mut(host).filter(|r| r.len() < RECORDS)
-            && self.dice.chance(300)
+            && self.rng.chance(300)
         {
             records.push(Rc::clone(bytes));
         }
@@ -160,7 +160,7 @@ impl World {
         let gap = all.min(ms * MS) / (records.len() as u64 + 1);
         for (i, bytes) in records.into_iter().enumerate() {
             let datagram = Datagram { from: of, content: Content::Frame(bytes) };
-            self.at(self.now + gap * i as u64, Event::Arrive { to, datagram });
+            self.schedule(self.now + gap * i as u64, Event::Arrive { to, datagram });
         }
     }
 }

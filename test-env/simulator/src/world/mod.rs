@@ -3,11 +3,11 @@
 mod admin;
 mod connections;
 mod faults;
+mod foreign;
 mod host;
 mod lists;
 mod messages;
 mod observer;
-mod outsiders;
 mod probes;
 mod router;
 
@@ -21,29 +21,29 @@ use onemac_core::service::Service;
 use onemac_core::slice_states::ServiceSlices;
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
-use onemac_core::view::{Cluster, DefinitionId, Member};
-use onemac_decisions::agent::{Agent, Asker, Output};
-use onemac_decisions::definitions::Named;
-use onemac_decisions::for_core;
+use onemac_core::view::{Cluster, ConfigId, Member};
+use onemac_decisions::agent::{Agent, Output, Requester};
+use onemac_decisions::configs::HashedConfig;
+use onemac_decisions::core_config;
 
 pub use self::host::Host;
-use self::lists::Seen;
-pub use self::observer::{Excused, Moved, Observer, Violation};
-pub use self::probes::held_out_max;
+use self::lists::ScanResult;
+pub use self::observer::{Observer, ToleratedOverlaps, Violation, WorldChange};
+pub use self::probes::max_hold_down;
 use self::router::RouterState;
-use crate::clock::{At, MS, nanos};
-use crate::config::{Config, Kind};
-use crate::dice::Dice;
-use crate::fault::{Fault, Incarnation, Planned};
+use crate::clock::{MS, SimTime, nanos};
+use crate::config::{Config, RunKind};
+use crate::fault::{Fault, Incarnation, PlannedFault};
 use crate::files;
-use crate::kernel::Work;
-use crate::knowledge::{Apart, Knowledge};
+use crate::kernel::KernelRequest;
+use crate::knowledge::{Knowledge, PartitionThresholds};
 use crate::mask::Mask;
 use crate::name::{index, name};
-use crate::network::{Ask, Content, Datagram, Network};
+use crate::network::{ConnectionRequest, Content, Datagram, Network};
+use crate::rng::SimRng;
 
 /// Interval between periodic invariant checks.
-const CHECK_EVERY: At = 20 * MS;
+const CHECK_INTERVAL: SimTime = 20 * MS;
 
 /// An event that affects one host or all hosts.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ enum Event {
     /// The planned fault with this index starts.
     Fault(usize),
     /// The planned fault with this index ends.
-    Mend(usize),
+    EndFault(usize),
     /// An agent starts.
     Start { host: usize, incarnation: Incarnation },
     /// An agent with a pending restart checks whether it can restart now.
@@ -67,13 +67,13 @@ enum Event {
     /// An agent resumes after a pause.
     Resume { host: usize },
     /// An agent retries writing its checkpoint.
-    Keep { host: usize, agent: u64 },
+    RetryCheckpoint { host: usize, agent: u64 },
     /// A datagram arrives.
     Arrive { to: usize, datagram: Datagram },
     /// An agent reads its socket.
     Read { host: usize },
     /// An agent has finished a conntrack scan for a request.
-    Seen { host: usize, agent: u64, seen: Seen },
+    ScanFinished { host: usize, agent: u64, seen: ScanResult },
     /// A kernel has applied the first request in its queue.
     Kernel { host: usize, turn: u64 },
     /// The periodic invariant checks run.
@@ -81,7 +81,7 @@ enum Event {
 }
 
 struct Queued {
-    at: At,
+    at: SimTime,
     number: u64,
     event: Event,
 }
@@ -112,7 +112,7 @@ pub struct Counts {
     /// Number of injected faults, by [`Fault::kind`].
     pub faults: BTreeMap<String, u64>,
     /// Number of runs in which the impact of a single faulty host or of operator actions was checked.
-    pub judged: u64,
+    pub impact_checked: u64,
     /// Number of datagrams sent.
     pub datagrams: u64,
     /// Number of probes sent to the router.
@@ -120,7 +120,7 @@ pub struct Counts {
     /// Number of kernel changes.
     pub commits: u64,
     /// Number of requests for connection lists.
-    pub asks: u64,
+    pub list_requests: u64,
     /// Number of connection lists that arrived in time.
     pub lists: u64,
     /// Number of connection lists that arrived after the slice had been released.
@@ -134,9 +134,9 @@ pub struct World {
     /// The configuration that all hosts have or should eventually have.
     pub cluster: Cluster,
     /// Cache of the config files generated so far, by number.
-    files: BTreeMap<u8, Named>,
+    files: BTreeMap<u8, HashedConfig>,
     /// A foreign cluster's agent on the service network, and the index of the host whose name it uses.
-    stranger: Option<(Agent, usize)>,
+    foreign_agent: Option<(Agent, usize)>,
     /// Number of machines outside the cluster that respond for the VIP.
     pub foreign_owners: u32,
     /// The machine that hosts probe.
@@ -144,7 +144,7 @@ pub struct World {
     /// Whether a test feeds the agents messages of machines that this world does not model. Liveness cannot be checked then.
     pub has_unmodelled_machines: bool,
     /// Current real time in the simulation.
-    pub now: At,
+    pub now: SimTime,
     /// The hosts.
     pub hosts: Vec<Host>,
     /// The links.
@@ -154,11 +154,11 @@ pub struct World {
     /// Event counters.
     pub counts: Counts,
     /// Lines of the trace, if it was requested.
-    pub story: Option<Vec<String>>,
-    plan: Vec<Planned>,
+    pub trace: Option<Vec<String>>,
+    plan: Vec<PlannedFault>,
     /// Recorded messages of each host, if the plan replays any.
     records: Vec<Vec<Rc<[u8]>>>,
-    dice: Dice,
+    rng: SimRng,
     queue: BinaryHeap<Reverse<Queued>>,
     number: u64,
     observer: Box<dyn Observer>,
@@ -166,19 +166,19 @@ pub struct World {
     late_us: u64,
     /// Cache of the slices that each host should accept, with the members and configuration for which they were
     /// computed.
-    pub wanted: RefCell<Wanted>,
+    pub wanted: RefCell<ExpectedSlices>,
 }
 
 /// The members of a view, their configuration, and the slices that each host should accept.
-pub type Wanted = (BTreeMap<String, Member>, DefinitionId, Rc<[Mask]>);
+pub type ExpectedSlices = (BTreeMap<String, Member>, ConfigId, Rc<[Mask]>);
 
 /// Describes the slice states that are requested from a kernel.
-fn told(service: &str, held: &ServiceSlices) -> String {
+fn describe_slices(service: &str, held: &ServiceSlices) -> String {
     let list = |slices: &SliceSet| format!("{:?}", slices.iter().collect::<Vec<_>>());
     let mut text = format!("{service}: {}", list(&held.accepted));
     for (what, slices) in [
         ("shared", &held.shared),
-        ("heir", &held.heir),
+        ("heir", &held.successor),
         ("taking", &held.taking),
         ("incoming", &held.incoming),
         ("moving", &held.moving),
@@ -195,25 +195,24 @@ fn told(service: &str, held: &ServiceSlices) -> String {
 
 impl World {
     /// Creates a world with the start of every host and the planned faults scheduled.
-    pub fn new(config: Config, plan: &[Planned], observer: impl Observer + 'static) -> Self {
-        let mut dice = Dice::new(config.seed, 3);
+    pub fn new(config: Config, plan: &[PlannedFault], observer: impl Observer + 'static) -> Self {
+        let mut rng = SimRng::new(config.seed, 3);
         let first = files::file(&config, 0);
-        let cluster = for_core::cluster(&first.definition, first.whole);
-        let mut hosts: Vec<Host> =
-            (0..config.hosts).map(|_| Host::new(&mut dice, config.drift_ppm)).collect();
+        let cluster = core_config::cluster(&first.config, first.full_id);
+        let mut hosts: Vec<Host> = (0..config.hosts).map(|_| Host::new(&mut rng, config.drift_ppm)).collect();
         for host in &mut hosts {
-            host.ill = vec![0; config.services.len()];
+            host.health_failures = vec![0; config.services.len()];
             host.seen = vec![Default::default(); config.hosts];
         }
         // Timers fire late on a loaded machine, but always by less than half a heartbeat.
-        let late_us = dice.pick(&[500, 3_000, 3_000, 40_000]);
+        let late_us = rng.pick(&[500, 3_000, 3_000, 40_000]);
         let late_us = late_us.min(config.timing.heartbeat.as_micros() as u64 * 2 / 5);
         let mut world = World {
             network: Network::new(config.hosts),
-            knowledge: Knowledge::new(config.hosts, Apart::of(&config)),
+            knowledge: Knowledge::new(config.hosts, PartitionThresholds::of(&config)),
             config,
             files: [(0, first)].into(),
-            stranger: None,
+            foreign_agent: None,
             foreign_owners: 0,
             has_unmodelled_machines: false,
             router: RouterState::default(),
@@ -221,71 +220,71 @@ impl World {
             now: 0,
             hosts,
             counts: Counts::default(),
-            story: None,
+            trace: None,
             plan: plan.to_vec(),
             records: Vec::new(),
-            dice,
+            rng,
             queue: BinaryHeap::new(),
             number: 0,
             observer: Box::new(observer),
             late_us,
-            wanted: RefCell::new((BTreeMap::new(), DefinitionId([0; 16]), Rc::new([]))),
+            wanted: RefCell::new((BTreeMap::new(), ConfigId([0; 16]), Rc::new([]))),
         };
         if plan.iter().any(|p| matches!(p.fault, Fault::Replay { .. })) {
             world.records = vec![Vec::new(); world.config.hosts];
         }
-        world.arrange();
+        world.schedule_initial_events();
         world
     }
 
     /// Schedules the agent starts, the planned faults and the periodic checks.
-    fn arrange(&mut self) {
-        let apart = match self.dice.roll(3) {
-            _ if self.config.kind != Kind::Wild => 100,
+    fn schedule_initial_events(&mut self) {
+        let apart = match self.rng.below(3) {
+            _ if self.config.kind != RunKind::AnyFault => 100,
             0 => 1,
             1 => 100,
             _ => self.config.timing.lease.as_millis() as u64 * 2,
         };
         for host in 0..self.config.hosts {
-            let at = self.dice.roll(apart) * MS;
-            self.at(at, Event::Start { host, incarnation: Incarnation::Later });
+            let at = self.rng.below(apart) * MS;
+            self.schedule(at, Event::Start { host, incarnation: Incarnation::Later });
         }
         for i in 0..self.plan.len() {
-            self.at(self.plan[i].at, Event::Fault(i));
+            self.schedule(self.plan[i].at, Event::Fault(i));
         }
         if self.config.frames_every_ms > 0 {
-            self.at(self.config.frames_every_ms * MS, Event::Client);
+            self.schedule(self.config.frames_every_ms * MS, Event::Client);
         }
-        self.at(CHECK_EVERY, Event::Check);
+        self.schedule(CHECK_INTERVAL, Event::Check);
         if self.config.probes {
-            self.at(CHECK_EVERY, Event::Probes);
+            self.schedule(CHECK_INTERVAL, Event::Probes);
         }
     }
 
-    fn at(&mut self, at: At, event: Event) {
+    fn schedule(&mut self, at: SimTime, event: Event) {
         self.number += 1;
         self.queue.push(Reverse(Queued { at, number: self.number, event }));
     }
 
     /// Appends a line to the trace.
-    pub fn tell(&mut self, line: impl FnOnce() -> String) {
-        if let Some(story) = &mut self.story {
+    pub fn log(&mut self, line: impl FnOnce() -> String) {
+        if let Some(story) = &mut self.trace {
             story.push(format!("{:>9.3} ms  {}", self.now as f64 / MS as f64, line()));
         }
     }
 
     /// Runs the simulation until `end` or until `done`, which is called periodically, returns `true`. Stops early on an
     /// invariant violation.
-    pub fn run(&mut self, end: At, mut done: impl FnMut(&World) -> bool) -> Result<bool, Violation> {
+    pub fn run(&mut self, end: SimTime, mut done: impl FnMut(&World) -> bool) -> Result<bool, Violation> {
         while self.queue.peek().is_some_and(|q| q.0.at <= end) {
             let Some(Reverse(next)) = self.queue.pop() else { break };
             self.now = next.at;
-            let moved = self.happen(next.event);
-            if moved == Moved::Nothing && !self.observer.is_due() {
+            let moved = self.handle_event(next.event);
+            if moved == WorldChange::Nothing && !self.observer.is_due() {
                 continue;
             }
-            self.show(|observer, world| observer.check(world, moved))?;
-            if moved != Moved::Nothing && done(self) {
+            self.with_observer(|observer, world| observer.check(world, moved))?;
+            if moved != WorldChange::Nothing && done(self) {
                 return Ok(true);
             }
         }
@@ -294,32 +293,32 @@ impl World {
     }
 
     /// Handles one event.
-    fn happen(&mut self, event: Event) -> Moved {
+    fn handle_event(&mut self, event: Event) -> WorldChange {
         match event {
-            Event::Fault(i) => self.fault(i),
-            Event::Mend(i) => self.mend(i),
+            Event::Fault(i) => self.start_fault(i),
+            Event::EndFault(i) => self.end_fault(i),
             Event::Start { host, incarnation } => self.start(host, incarnation),
             Event::Restart { host, agent } => self.restart(host, agent),
             Event::Client => self.client(),
             Event::Probes => {
                 self.probes();
-                self.outsiders();
+                self.step_foreign_machines();
             }
             Event::Reply { host, agent } => self.reply(host, agent),
             Event::Wake { host, agent } => self.wake(host, agent),
             Event::Resume { host } => self.resume(host),
-            Event::Keep { host, agent } => self.keep_again(host, agent),
+            Event::RetryCheckpoint { host, agent } => self.retry_checkpoint(host, agent),
             Event::Arrive { to, datagram } => self.arrive(to, datagram),
             Event::Read { host } => self.read(host),
-            Event::Seen { host, agent, seen } => self.seen(host, agent, seen),
-            Event::Kernel { host, turn } => return self.kernel_works(host, turn),
+            Event::ScanFinished { host, agent, seen } => self.finish_scan(host, agent, seen),
+            Event::Kernel { host, turn } => return self.process_kernel_request(host, turn),
             Event::Check => {
-                self.at(self.now + CHECK_EVERY, Event::Check);
-                self.connections_come_and_go();
-                return Moved::Time;
+                self.schedule(self.now + CHECK_INTERVAL, Event::Check);
+                self.churn_connections();
+                return WorldChange::Time;
             }
         }
-        Moved::Nothing
+        WorldChange::Nothing
     }
 
     fn wake(&mut self, host: usize, agent: u64) {
@@ -372,15 +371,15 @@ impl World {
     }
 
     fn set_alarm(&mut self, host: usize) {
-        let late = self.dice.roll(self.late_us) * 1000;
+        let late = self.rng.below(self.late_us) * 1000;
         let h = &mut self.hosts[host];
         let Some(node) = &h.node else { return };
-        let due = node.reachability.due().into_iter().fold(node.next_deadline(), Time::min);
-        let due = h.clock.when(due).max(self.now + 1);
+        let due = node.reachability.next_deadline().into_iter().fold(node.next_deadline(), Time::min);
+        let due = h.clock.to_real_time(due).max(self.now + 1);
         if h.wake.is_none_or(|wake| wake > due + late && due < wake) {
             h.wake = Some(due + late);
             let agent = h.agent;
-            self.at(due + late, Event::Wake { host, agent });
+            self.schedule(due + late, Event::Wake { host, agent });
         }
     }
 
@@ -390,18 +389,18 @@ impl World {
         let now = self.hosts[host].clock.read(self.now);
         while let Some(output) = self.hosts[host].node.as_mut().and_then(|agent| agent.poll(now)) {
             match output {
-                Output::Act(action) => self.act(host, action),
+                Output::Action(action) => self.act(host, action),
                 Output::Report(report, outgoing) => sent |= self.publish(host, &report, outgoing),
                 Output::Unicast(unicast) => self.unicast(host, unicast),
                 Output::Command(to, id, command) => self.send_to(host, &to, Content::Command(id, command)),
-                Output::Answer(Asker::Host(to, id), said) => {
+                Output::Reply(Requester::Host(to, id), said) => {
                     self.send_to(host, &to, Content::Reply(id, said.map_err(|why| why.to_string())));
                 }
-                Output::Answer(Asker::Operator(_), said) => {
-                    self.tell(|| format!("{} answers {said:?}", name(host)))
+                Output::Reply(Requester::Operator(_), said) => {
+                    self.log(|| format!("{} answers {said:?}", name(host)))
                 }
                 Output::Edit(asker, edit) => self.edit(host, asker, &edit),
-                Output::InForce(_) | Output::Kept => self.follow_peers(host),
+                Output::ConfigApplied(_) | Output::SavedStateChanged => self.update_unknown_peers(host),
                 Output::TooLarge | Output::Ignored(_) => {}
             }
         }
@@ -410,38 +409,38 @@ impl World {
 
     fn act(&mut self, host: usize, action: Action) {
         match action {
-            Action::Publish { .. } | Action::DefinitionInForce(_) => {}
+            Action::Publish { .. } | Action::ConfigApplied(_) => {}
             Action::Apply(change) => {
-                self.tell(|| {
-                    let lines = change.slices.iter().map(|(service, held)| told(service, held));
+                self.log(|| {
+                    let lines = change.slices.iter().map(|(service, held)| describe_slices(service, held));
                     format!("{} asks its kernel for {}", name(host), lines.collect::<String>())
                 });
-                let elsewhere = self.elsewhere(host, &change.slices);
-                self.ask_kernel(host, Work::Apply(change, elsewhere, self.now));
+                let elsewhere = self.remote_connections(host, &change.slices);
+                self.queue_kernel_request(host, KernelRequest::Apply(change, elsewhere, self.now));
             }
             Action::Renew { lease_until } => {
                 let h = &mut self.hosts[host];
                 let clock = h.clock;
-                if h.node.as_ref().is_some_and(|agent| agent.definitions.in_force().hosts.len() == 1) {
+                if h.node.as_ref().is_some_and(|agent| agent.configs.active().hosts.len() == 1) {
                     // The configuration has no other host that could take over, so every step counts as a heartbeat.
                     h.last_sent = clock.read(self.now);
                 }
-                self.tell(|| {
-                    let until = clock.when(lease_until) as f64 / MS as f64;
+                self.log(|| {
+                    let until = clock.to_real_time(lease_until) as f64 / MS as f64;
                     format!("  {} asks its kernel for a lease until {until:.3} ms", name(host))
                 });
-                self.ask_kernel(host, Work::Renew(lease_until));
+                self.queue_kernel_request(host, KernelRequest::Renew(lease_until));
             }
-            Action::SaveCheckpoint(checkpoint) => self.keep(host, checkpoint),
-            Action::AskForConnections { host: of, round, slices } => {
-                self.ask(host, &of, Ask { round, slices })
+            Action::SaveCheckpoint(checkpoint) => self.save_checkpoint(host, checkpoint),
+            Action::RequestConnections { host: of, round, slices } => {
+                self.request_list(host, &of, ConnectionRequest { round, slices })
             }
-            Action::Note(event) => {
-                self.note_deaths(host, &event);
-                self.observer.decided(host, &event, self.now);
-                self.tell(|| format!("{} {event:?}", name(host)));
+            Action::EmitEvent(event) => {
+                self.record_host_failures(host, &event);
+                self.observer.on_decision(host, &event, self.now);
+                self.log(|| format!("{} {event:?}", name(host)));
             }
-            Action::Stop => self.agent_ends(host),
+            Action::Stop => self.stop_agent(host),
         }
     }
 
@@ -456,30 +455,30 @@ impl World {
         self.counts.datagrams += 1;
         let (from, sender) = (datagram.from, &self.hosts[datagram.from]);
         let stays = match datagram.content {
-            Content::Frame(_) => sender.answers_vanish.is_some(),
+            Content::Frame(_) => sender.replies_lost_since.is_some(),
             _ => sender.unknown.contains(&to),
         };
-        if stays || sender.mute > 0 {
+        if stays || sender.cannot_send > 0 {
             return;
         }
         let sent = self.now;
         let port = |world: &mut Self, at| {
             let (out, into) = (&world.hosts[from].port.1, &world.hosts[to].port.0);
-            let mut way = [out].into_iter().chain(world.network.troubles(from, to)).chain([into]);
-            way.try_fold(at, |at, damage| damage.pass(&mut world.dice, at, &datagram.content))
+            let mut way = [out].into_iter().chain(world.network.impairments(from, to)).chain([into]);
+            way.try_fold(at, |at, damage| damage.delivery_time(&mut world.rng, at, &datagram.content))
         };
-        if self.dice.chance(self.network.doubles) {
+        if self.rng.chance(self.network.duplicates) {
             // The duplicate may be stuck in a queue and arrive much later.
-            let later = if self.dice.chance(200) { self.dice.roll(3000) * MS } else { 0 };
-            let at = sent + self.network.way(&mut self.dice) + later;
+            let later = if self.rng.chance(200) { self.rng.below(3000) * MS } else { 0 };
+            let at = sent + self.network.random_delay(&mut self.rng) + later;
             if let Some(at) = port(self, at) {
-                self.at(at, Event::Arrive { to, datagram: datagram.clone() });
+                self.schedule(at, Event::Arrive { to, datagram: datagram.clone() });
             }
         }
-        if !self.dice.chance(self.network.loss) {
-            let at = sent + self.network.way(&mut self.dice);
+        if !self.rng.chance(self.network.loss) {
+            let at = sent + self.network.random_delay(&mut self.rng);
             if let Some(at) = port(self, at) {
-                self.at(at, Event::Arrive { to, datagram });
+                self.schedule(at, Event::Arrive { to, datagram });
             }
         }
     }
@@ -487,50 +486,50 @@ impl World {
     fn arrive(&mut self, to: usize, datagram: Datagram) {
         let h = &self.hosts[to];
         let frame = matches!(datagram.content, Content::Frame(_));
-        let is_on_the_wire = h.off_the_wire == 0 && !h.unplugged;
-        if h.deaf > 0 || h.node.is_none() || frame && !is_on_the_wire {
+        let is_on_the_wire = h.off_segment == 0 && !h.unplugged;
+        if h.cannot_receive > 0 || h.node.is_none() || frame && !is_on_the_wire {
             return;
         }
         if frame || !self.config.own_network && is_on_the_wire {
-            self.framed(to);
+            self.notify_frame(to);
         }
         if !frame && self.hosts[to].unknown.contains(&datagram.from) {
             return;
         }
         let h = &mut self.hosts[to];
-        let rest = if frame { h.rests_until.saturating_sub(self.now) } else { 0 };
+        let rest = if frame { h.batch_until.saturating_sub(self.now) } else { 0 };
         let wait = rest.max(self.config.reads_every_ms * MS);
         if h.paused_until > self.now || wait > 0 {
             h.socket.push(datagram);
             if h.socket.len() == 1 && wait > 0 {
-                self.at(self.now + wait, Event::Read { host: to });
+                self.schedule(self.now + wait, Event::Read { host: to });
             }
             return;
         }
         if frame && self.config.reads_together {
-            h.rests_until = self.now + h.node.as_ref().map_or(0, |agent| nanos(agent.pause()));
+            h.batch_until = self.now + h.node.as_ref().map_or(0, |agent| nanos(agent.batch_delay()));
         }
         self.receive(to, vec![datagram]);
     }
 
     /// Makes an agent read its queued datagrams. A paused agent reads them when it resumes.
     fn read(&mut self, host: usize) {
-        if self.hosts[host].awake(self.now) {
+        if self.hosts[host].is_running(self.now) {
             let socket = std::mem::take(&mut self.hosts[host].socket);
             self.receive(host, socket);
         }
     }
 
     /// Returns statistics on split brain that was tolerated because of a partition.
-    pub fn excused(&self) -> Excused {
-        self.observer.excused()
+    pub fn tolerated_overlaps(&self) -> ToleratedOverlaps {
+        self.observer.tolerated_overlaps()
     }
 
     /// Returns, for each service, whether the hosts other than `lone` are allowed to serve it and would take over its
     /// slices.
     pub fn could_be_served_without(&self, lone: Option<usize>) -> Vec<bool> {
         let counts = |host: &String| index(host) != lone;
-        let suffice = self.config.partition.suffices(&self.cluster, counts);
+        let suffice = self.config.partition.allows_serving(&self.cluster, counts);
         let members = self.members(|host| Some(host) != lone);
         let takes = |service: &Service| service.table(&self.cluster, &members).owner(0).is_some();
         self.cluster.services.iter().map(|service| suffice && takes(service)).collect()
@@ -540,12 +539,13 @@ impl World {
     /// their reports.
     pub fn members(&self, counts: impl Fn(usize) -> bool) -> BTreeMap<String, Member> {
         let ill = |host: &Host| {
-            let ill = self.config.services.iter().zip(&host.ill).filter(|(_, reasons)| **reasons > 0);
+            let ill =
+                self.config.services.iter().zip(&host.health_failures).filter(|(_, reasons)| **reasons > 0);
             ill.map(|(service, _)| service.name.clone()).collect()
         };
         let member = |host: &Host| {
             let node = host.node.as_ref()?;
-            Some(Member { eligible: node.state().serves(), ill: ill(host), ..node.as_member() })
+            Some(Member { eligible: node.state().is_serving(), unhealthy: ill(host), ..node.as_member() })
         };
         let hosts = self.hosts.iter().enumerate().filter(|(i, _)| counts(*i));
         hosts.filter_map(|(i, host)| Some((name(i), member(host)?))).collect()
@@ -553,9 +553,9 @@ impl World {
 
     /// Returns the slices for which each host currently serves new flows, whether its kernel accepts them directly or
     /// relayed from another host.
-    pub fn serves(&self) -> Vec<Mask> {
-        let open = |host: &&Host| host.kernel.is_open(host.clock.read(self.now));
-        let mut serves: Vec<Mask> = (0..self.hosts.len()).map(|h| self.accepts(h)).collect();
+    pub fn served_slices(&self) -> Vec<Mask> {
+        let open = |host: &&Host| host.kernel.is_lease_valid(host.clock.read(self.now));
+        let mut serves: Vec<Mask> = (0..self.hosts.len()).map(|h| self.accepted_slices(h)).collect();
         for (to, slices) in self.hosts.iter().filter(open).flat_map(|h| &h.kernel.holds.relaying) {
             let other = &self.hosts[*to];
             if open(&other) {
@@ -566,12 +566,12 @@ impl World {
     }
 
     /// Returns the hosts whose kernel state currently causes `host` to serve a slice.
-    pub fn deciders(&self, slice: u32, host: usize) -> Vec<usize> {
-        if self.accepts(host).contains(slice) {
+    pub fn responsible_hosts(&self, slice: u32, host: usize) -> Vec<usize> {
+        if self.accepted_slices(host).contains(slice) {
             return vec![host];
         }
         let sends = |other: &Host| {
-            let open = other.kernel.is_open(other.clock.read(self.now));
+            let open = other.kernel.is_lease_valid(other.clock.read(self.now));
             open && other
                 .kernel
                 .holds
@@ -583,7 +583,7 @@ impl World {
     }
 
     /// Returns the slices that a host's kernel currently accepts directly.
-    pub fn accepts(&self, host: usize) -> Mask {
+    pub fn accepted_slices(&self, host: usize) -> Mask {
         let h = &self.hosts[host];
         h.kernel.accepts(h.clock.read(self.now))
     }

@@ -6,14 +6,14 @@ use onemac_core::node::Event as Decision;
 use onemac_core::report::Report;
 
 use super::World;
-use crate::clock::{At, MS};
+use crate::clock::{MS, SimTime};
 use crate::mask::Mask;
 
 /// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// Time of the violation.
-    pub at: At,
+    pub at: SimTime,
     /// Name of the violated invariant.
     pub property: &'static str,
     /// Description of the violation.
@@ -28,7 +28,7 @@ impl fmt::Display for Violation {
 
 /// A change that an observer may need to check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moved {
+pub enum WorldChange {
     /// No change.
     Nothing,
     /// A change in the kernel of this host.
@@ -39,11 +39,11 @@ pub enum Moved {
 
 /// Statistics on split brain that was tolerated because of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Excused {
+pub struct ToleratedOverlaps {
     /// Number of occurrences.
     pub times: u64,
     /// Total duration.
-    pub lasted: At,
+    pub lasted: SimTime,
 }
 
 /// An observer that is notified of events and checks the world after them.
@@ -54,46 +54,46 @@ pub trait Observer {
     }
 
     /// Checks the world after an event.
-    fn check(&mut self, _world: &World, _moved: Moved) -> Result<(), Violation> {
+    fn check(&mut self, _world: &World, _moved: WorldChange) -> Result<(), Violation> {
         Ok(())
     }
 
     /// Called just before a fault or operator action starts or ends.
-    fn stirs(&mut self, _world: &World) {}
+    fn on_disturbance(&mut self, _world: &World) {}
 
     /// Called when all faults heal. Returns whether the impact of a single faulty host or of operator actions was being
     /// checked.
-    fn heals(&mut self) -> bool {
+    fn on_heal(&mut self) -> bool {
         false
     }
 
     /// Called when a host's agent exits, or when a new agent starts without resuming its incarnation.
-    fn ends(&mut self, _host: usize) {}
+    fn on_agent_exit(&mut self, _host: usize) {}
 
     /// Called when an agent has made a decision.
-    fn decided(&mut self, _host: usize, _decision: &Decision, _now: At) {}
+    fn on_decision(&mut self, _host: usize, _decision: &Decision, _now: SimTime) {}
 
     /// Called just before a host publishes a report.
-    fn published(&mut self, _world: &World, _host: usize, _report: &Report) {}
+    fn on_publish(&mut self, _world: &World, _host: usize, _report: &Report) {}
 
     /// Called when a host has stopped accepting traffic while it still had connections in these slices.
-    fn closed(&mut self, _host: usize, _cut: &Mask, _now: At) {}
+    fn on_connections_cut(&mut self, _host: usize, _cut: &Mask, _now: SimTime) {}
 
     /// Returns statistics on the split brain that has been tolerated so far because of a partition.
-    fn excused(&self) -> Excused {
-        Excused::default()
+    fn tolerated_overlaps(&self) -> ToleratedOverlaps {
+        ToleratedOverlaps::default()
     }
 }
 
 /// Observer that checks nothing.
-struct Nobody;
+struct NoopObserver;
 
-impl Observer for Nobody {}
+impl Observer for NoopObserver {}
 
 impl World {
     /// Calls the observer with the world.
-    pub(super) fn show<T>(&mut self, look: impl FnOnce(&mut dyn Observer, &World) -> T) -> T {
-        let mut observer = std::mem::replace(&mut self.observer, Box::new(Nobody));
+    pub(super) fn with_observer<T>(&mut self, look: impl FnOnce(&mut dyn Observer, &World) -> T) -> T {
+        let mut observer = std::mem::replace(&mut self.observer, Box::new(NoopObserver));
         let seen = look(&mut *observer, self);
         self.observer = observer;
         seen

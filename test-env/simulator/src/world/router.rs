@@ -4,12 +4,12 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 
-use onemac_core::findings::Findings;
 use onemac_core::node::Input;
+use onemac_core::probe_results::ProbeResults;
 use onemac_decisions::reachability::Traffic;
 
 use super::{Event, World};
-use crate::clock::{At, MS};
+use crate::clock::{MS, SimTime};
 use crate::config::Router;
 use crate::name::name;
 use crate::network::Content;
@@ -20,7 +20,7 @@ const MAC: [u8; 6] = [2, 0, 0, 0, 255, 1];
 /// MAC address of the other clients on a network without a router.
 const OTHER_MAC: [u8; 6] = [2, 0, 0, 0, 255, 2];
 /// Rate limit of [`Router::RateLimited`]: one reply per second, with bursts of five.
-const LIMIT: (At, u64) = (1000 * MS, 5);
+const LIMIT: (SimTime, u64) = (1000 * MS, 5);
 
 /// State of the machine that hosts probe.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ pub struct RouterState {
     /// Number of active faults that keep it down.
     pub down: u32,
     /// When its token bucket will be full again.
-    full_at: At,
+    full_at: SimTime,
 }
 
 impl World {
@@ -40,7 +40,7 @@ impl World {
 
     /// Delivers a client frame to every reachable host.
     pub(super) fn client(&mut self) {
-        self.at(self.now + self.config.frames_every_ms * MS, Event::Client);
+        self.schedule(self.now + self.config.frames_every_ms * MS, Event::Client);
         if !self.has_clients() {
             return;
         }
@@ -51,14 +51,14 @@ impl World {
         };
         for host in 0..self.hosts.len() {
             let h = &mut self.hosts[host];
-            if !h.is_reached() || self.dice.chance(h.port.0.loss) {
+            if !h.receives_client_traffic() || self.rng.chance(h.port.0.loss) {
                 continue;
             }
             h.knows_neighbour |= is_probed;
             if let Some(agent) = h.node.as_mut().filter(|agent| agent.reachability.wants_traffic()) {
                 agent.reachability.observe(traffic);
             }
-            self.framed(host);
+            self.notify_frame(host);
         }
     }
 
@@ -74,11 +74,11 @@ impl World {
             _ => (&target, &[]),
         };
         agent.reachability.set_targets(routers, neighbours);
-        let known = &agent.findings_of(&name(host)).routers;
+        let known = &agent.probe_results_for(&name(host)).routers;
         if !agent.reachability.router_states().map(|(_, replies)| replies).eq(known.values().copied()) {
             let routers = agent.reachability.router_states().map(|(at, replies)| (at.to_string(), replies));
-            let findings = Findings { routers: routers.collect(), ..Findings::default() };
-            self.feed(host, Input::Findings(Box::new(findings)));
+            let findings = ProbeResults { routers: routers.collect(), ..ProbeResults::default() };
+            self.feed(host, Input::ProbeResults(Box::new(findings)));
         } else if agent.is_probing_due(h.clock.read(self.now)) {
             self.follow_up(host);
         }
@@ -94,17 +94,17 @@ impl World {
             let h = &self.hosts[host];
             let ((into, out), agent) = (h.port, h.agent);
             let is_connected =
-                h.mute == 0 && h.answers_vanish.is_none() && h.off_the_wire == 0 && !h.unplugged;
+                h.cannot_send == 0 && h.replies_lost_since.is_none() && h.off_segment == 0 && !h.unplugged;
             let frame = Content::Frame(Rc::from([0; 64]));
-            let there = out.pass(&mut self.dice, self.now, &frame).filter(|_| is_connected);
+            let there = out.delivery_time(&mut self.rng, self.now, &frame).filter(|_| is_connected);
             let replied = there.filter(|at| self.router_replies(*at));
-            if let Some(at) = replied.and_then(|at| into.pass(&mut self.dice, at + MS, &frame)) {
-                self.at(at, Event::Reply { host, agent });
+            if let Some(at) = replied.and_then(|at| into.delivery_time(&mut self.rng, at + MS, &frame)) {
+                self.schedule(at, Event::Reply { host, agent });
             }
         }
     }
 
-    fn router_replies(&mut self, at: At) -> bool {
+    fn router_replies(&mut self, at: SimTime) -> bool {
         let (interval, burst) = LIMIT;
         let has_token = self.router.full_at < at + interval * burst;
         if self.config.router == Router::RateLimited && has_token && self.router.down == 0 {
@@ -116,10 +116,10 @@ impl World {
     /// Delivers a probe reply. A paused agent finds it in its socket before it counts any probe as lost.
     pub(super) fn reply(&mut self, host: usize, agent: u64) {
         let h = &mut self.hosts[host];
-        let is_received = h.agent == agent && h.deaf == 0 && h.off_the_wire == 0 && !h.unplugged;
+        let is_received = h.agent == agent && h.cannot_receive == 0 && h.off_segment == 0 && !h.unplugged;
         if let Some(agent) = h.node.as_mut().filter(|_| is_received) {
-            agent.reachability.reply(h.clock.read(self.now), ADDRESS.into(), MAC);
-            self.framed(host);
+            agent.reachability.handle_reply(h.clock.read(self.now), ADDRESS.into(), MAC);
+            self.notify_frame(host);
         }
     }
 }

@@ -1,13 +1,13 @@
 //! Scenario tests and randomised runs for the simulator.
 
-mod blindness;
-mod heirs;
+mod delivery_failure;
+mod fault_isolation;
 mod hosts;
+mod invariants;
 mod moves;
 mod mutations;
 mod pairs;
 mod phases;
-mod principle;
-mod promises;
 mod scenarios;
+mod successors;
 mod versions;

@@ -3,16 +3,16 @@
 
 use onemac_core::node::{Mutation, Partition, RULES};
 use onemac_sim::config::Config;
-use onemac_sim::fault::{Fault, Planned, plan};
+use onemac_sim::fault::{Fault, PlannedFault, plan};
 use onemac_sim::run::run;
+use onemac_sim::scenarios::{at, config, two_sides, violations};
 use onemac_sim::shorten::shorten;
-use onemac_sim::stories::{at, config, two_sides, violations};
 use onemac_sim::summary::{Series, run_all};
 
 const SEEDS: u64 = 2000;
 
 /// Rules that are covered by scenarios.rs, the successor tests, the explorer's tests or the core's own tests.
-const TOLD_ELSEWHERE: [&str; 14] = [
+const TESTED_ELSEWHERE: [&str; 14] = [
     "guards",
     "long-listening",
     "candidates",
@@ -30,22 +30,22 @@ const TOLD_ELSEWHERE: [&str; 14] = [
 ];
 
 /// Returns a scenario for a rule whose absence is too rarely exposed by random faults.
-fn story(rule: &str) -> Option<(Vec<Planned>, Config)> {
+fn scenario(rule: &str) -> Option<(Vec<PlannedFault>, Config)> {
     match rule {
         "votes" => Some((two_sides(), config(5, Partition::Majority))),
         "confirmed-renewals" => {
             Some((vec![at(4000, Fault::NoRenewals { host: 1, ms: 4000 })], config(4, Partition::Serve)))
         }
         "deaf-unawaited" => {
-            Some((vec![at(4000, Fault::Deaf { host: 1, ms: 4000 })], config(4, Partition::Serve)))
+            Some((vec![at(4000, Fault::CannotReceive { host: 1, ms: 4000 })], config(4, Partition::Serve)))
         }
         _ => None,
     }
 }
 
 /// Returns whether any run violates an invariant when this rule is disabled.
-fn is_missed(rule: &str, mutation: Mutation) -> bool {
-    if let Some((plan, config)) = story(rule) {
+fn is_detected(rule: &str, mutation: Mutation) -> bool {
+    if let Some((plan, config)) = scenario(rule) {
         let mut runs = (0..100).map(|seed| Config { seed, mutation: Some(mutation), ..config.clone() });
         return runs.any(|config| run(&config, &plan, false).violation.is_some());
     }
@@ -59,31 +59,31 @@ fn is_missed(rule: &str, mutation: Mutation) -> bool {
         admin: false,
         mutation,
         threads,
-        enough: 1,
+        max_violations: 1,
     };
     !run_all(&series, |_| {}).violations.is_empty()
 }
 
-fn ensure_missed(which: impl Fn(&str) -> bool) {
+fn assert_detected(which: impl Fn(&str) -> bool) {
     let rules = RULES.iter().filter(|(rule, _)| which(rule));
     let unnoticed: Vec<&str> =
-        rules.filter(|(rule, mutation)| !is_missed(rule, *mutation)).map(|(rule, _)| *rule).collect();
+        rules.filter(|(rule, mutation)| !is_detected(rule, *mutation)).map(|(rule, _)| *rule).collect();
     assert!(unnoticed.is_empty(), "nothing breaks without {}", unnoticed.join(", "));
 }
 
 #[test]
 fn scenarios_detect_disabled_rules() {
-    ensure_missed(|rule| story(rule).is_some());
+    assert_detected(|rule| scenario(rule).is_some());
 }
 
 #[test]
 fn random_runs_detect_remaining_disabled_rules() {
-    ensure_missed(|rule| story(rule).is_none() && !TOLD_ELSEWHERE.contains(&rule));
+    assert_detected(|rule| scenario(rule).is_none() && !TESTED_ELSEWHERE.contains(&rule));
 }
 
 #[test]
 fn scenarios_pass_with_all_rules_enabled() {
-    for (plan, config) in RULES.iter().filter_map(|(rule, _)| story(rule)) {
+    for (plan, config) in RULES.iter().filter_map(|(rule, _)| scenario(rule)) {
         assert_eq!(violations(100, None, &plan, &config), []);
     }
 }
@@ -92,7 +92,7 @@ fn scenarios_pass_with_all_rules_enabled() {
 fn shortened_plan_violates_the_same_invariant() {
     let (config, faults, violation) = (0..SEEDS)
         .find_map(|seed| {
-            let config = Config::of_seed(seed, None, None).broken(Mutation::NoMargin);
+            let config = Config::from_seed(seed, None, None).with_mutation(Mutation::NoMargin);
             let faults = plan(&config);
             let violation = run(&config, &faults, false).violation?;
             Some((config, faults, violation))

@@ -5,7 +5,7 @@ use onemac_sim::check::Checks;
 use onemac_sim::clock::MS;
 use onemac_sim::config::{Config, Router};
 use onemac_sim::fault::{Fault, Incarnation};
-use onemac_sim::stories::{at, config, node, owned, passes, violations, whole};
+use onemac_sim::scenarios::{advance, at, config, converged_cluster, node, owned, violations};
 use onemac_sim::world::World;
 
 const FOREVER: u64 = 3_600_000;
@@ -26,16 +26,16 @@ fn assert_owned_within(world: &mut World, ms: u64, slices: [u32; 2]) {
 }
 
 fn boot(world: &mut World, host: usize) {
-    world.befall(Fault::Start { host, incarnation: Incarnation::Later });
+    world.inject_fault(Fault::Start { host, incarnation: Incarnation::Later });
 }
 
 #[test]
 fn failover_takes_one_expiry_behind_any_router() {
     for config in pairs(&ROUTERS) {
-        let mut world = whole(&config);
-        passes(&mut world, CALIBRATED_MS);
+        let mut world = converged_cluster(&config);
+        advance(&mut world, CALIBRATED_MS);
         let incarnation = node(&world, 1).incarnation();
-        world.befall(Fault::PowerCut { host: 0 });
+        world.inject_fault(Fault::PowerCut { host: 0 });
         assert_owned_within(&mut world, 1100, [0, 16]);
         assert_eq!(node(&world, 1).incarnation(), incarnation);
     }
@@ -44,9 +44,9 @@ fn failover_takes_one_expiry_behind_any_router() {
 #[test]
 fn survivor_serves_when_the_only_known_neighbour_fails_with_its_peer() {
     for config in pairs(&[Router::None]) {
-        let mut world = whole(&config);
-        world.befall(Fault::RouterDown { ms: FOREVER });
-        world.befall(Fault::PowerCut { host: 0 });
+        let mut world = converged_cluster(&config);
+        world.inject_fault(Fault::RouterDown { ms: FOREVER });
+        world.inject_fault(Fault::PowerCut { host: 0 });
         assert_owned_within(&mut world, 3000, [0, 16]);
     }
 }
@@ -54,10 +54,10 @@ fn survivor_serves_when_the_only_known_neighbour_fails_with_its_peer() {
 #[test]
 fn survivor_serves_when_the_router_returns() {
     for (config, down_ms) in pairs(&[Router::Plain]).zip([2000, 30_000].into_iter().cycle()) {
-        let mut world = whole(&config);
-        world.befall(Fault::RouterDown { ms: down_ms });
-        world.befall(Fault::PowerCut { host: 0 });
-        passes(&mut world, down_ms);
+        let mut world = converged_cluster(&config);
+        world.inject_fault(Fault::RouterDown { ms: down_ms });
+        world.inject_fault(Fault::PowerCut { host: 0 });
+        advance(&mut world, down_ms);
         assert_owned_within(&mut world, 3000, [0, 16]);
     }
 }
@@ -65,10 +65,12 @@ fn survivor_serves_when_the_router_returns() {
 #[test]
 fn lone_host_that_stopped_receiving_yields_to_a_peer_that_boots() {
     for config in pairs(&ROUTERS) {
-        let plan =
-            [at(12_000, Fault::PowerCut { host: 1 }), at(17_000, Fault::Deaf { host: 0, ms: FOREVER })];
+        let plan = [
+            at(12_000, Fault::PowerCut { host: 1 }),
+            at(17_000, Fault::CannotReceive { host: 0, ms: FOREVER }),
+        ];
         let mut world = World::new(config.clone(), &plan, Checks::new(&config, &plan));
-        passes(&mut world, 17_000);
+        advance(&mut world, 17_000);
         boot(&mut world, 1);
         assert_owned_within(&mut world, 11_000, [0, 16]);
     }
@@ -77,29 +79,29 @@ fn lone_host_that_stopped_receiving_yields_to_a_peer_that_boots() {
 #[test]
 fn hold_down_ends_when_the_serving_host_becomes_unhealthy() {
     let mut config = config(2, Partition::Serve);
-    config.services[0].ill_serve = false;
-    let mut world = whole(&config);
+    config.services[0].serve_when_all_unhealthy = false;
+    let mut world = converged_cluster(&config);
     for _ in 0..2 {
-        world.befall(Fault::Deaf { host: 0, ms: 1000 });
-        passes(&mut world, 4000);
+        world.inject_fault(Fault::CannotReceive { host: 0, ms: 1000 });
+        advance(&mut world, 4000);
     }
     assert_eq!(owned(&world), [0, 16], "the second fault is followed by a hold-down of 10 s");
-    world.befall(Fault::Ill { host: 1, service: 0, ms: FOREVER });
+    world.inject_fault(Fault::Unhealthy { host: 1, service: 0, ms: FOREVER });
     assert_owned_within(&mut world, 1000, [16, 0]);
 }
 
 #[test]
 fn exactly_one_host_serves_when_they_boot_with_different_secrets() {
     for (config, delay_ms) in pairs(&ROUTERS).zip((0..).step_by(150)) {
-        let mut world = whole(&config);
-        world.befall(Fault::OldSecret { host: 0 });
-        (0..2).for_each(|host| world.befall(Fault::PowerCut { host }));
+        let mut world = converged_cluster(&config);
+        world.inject_fault(Fault::OldSecret { host: 0 });
+        (0..2).for_each(|host| world.inject_fault(Fault::PowerCut { host }));
         let first = config.seed as usize % 2;
         boot(&mut world, first);
-        passes(&mut world, delay_ms);
+        advance(&mut world, delay_ms);
         boot(&mut world, 1 - first);
         for ms in [3000, 20_000] {
-            passes(&mut world, ms);
+            advance(&mut world, ms);
             assert!(matches!(owned(&world)[..], [16, 0] | [0, 16]), "{delay_ms}: {:?}", owned(&world));
         }
     }
@@ -108,15 +110,15 @@ fn exactly_one_host_serves_when_they_boot_with_different_secrets() {
 #[test]
 fn newer_config_wins_whichever_host_boots_first() {
     for (config, first) in pairs(&[Router::Plain, Router::None]).zip([0, 1].into_iter().cycle()) {
-        let mut world = whole(&config);
-        world.befall(Fault::PowerCut { host: 0 });
-        passes(&mut world, 2000);
-        world.befall(Fault::Stage { host: 1, definition: 1 });
-        passes(&mut world, 500);
-        world.befall(Fault::PowerCut { host: 1 });
+        let mut world = converged_cluster(&config);
+        world.inject_fault(Fault::PowerCut { host: 0 });
+        advance(&mut world, 2000);
+        world.inject_fault(Fault::Stage { host: 1, config: 1 });
+        advance(&mut world, 500);
+        world.inject_fault(Fault::PowerCut { host: 1 });
         for host in [first, 1 - first] {
             boot(&mut world, host);
-            passes(&mut world, 3000);
+            advance(&mut world, 3000);
         }
         assert_eq!(owned(&world), [0, 16], "host {first} booted first");
     }
@@ -140,12 +142,12 @@ fn outdated_checkpoint_causes_no_duplicate_ownership() {
 #[test]
 fn router_gets_about_one_probe_a_second_while_the_peer_is_down() {
     for config in pairs(&ROUTERS) {
-        let mut world = whole(&config);
-        passes(&mut world, CALIBRATED_MS);
-        world.befall(Fault::PowerCut { host: 0 });
-        passes(&mut world, 5000);
+        let mut world = converged_cluster(&config);
+        advance(&mut world, CALIBRATED_MS);
+        world.inject_fault(Fault::PowerCut { host: 0 });
+        advance(&mut world, 5000);
         let before = world.counts.router_probes;
-        passes(&mut world, 100_000);
+        advance(&mut world, 100_000);
         let probes = world.counts.router_probes - before;
         assert!((90..=125).contains(&probes), "{probes} probes in 100 s with {:?}", config.router);
     }

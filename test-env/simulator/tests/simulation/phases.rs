@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use onemac_core::node::{ConntrackScan, Follow, Input, Node, Partition, Sources, Staged};
-use onemac_core::report::{Claims, Heard, Part, Stamp};
-use onemac_core::sight::Sight;
+use onemac_core::delivery::Delivery;
+use onemac_core::node::{ConnectionTracking, ConntrackScan, Input, Node, Partition, Sources, Staged};
+use onemac_core::report::{Claims, ReceivedReport, ServingRole, Stamp};
 use onemac_core::time::Time;
-use onemac_core::view::DefinitionId;
+use onemac_core::view::ConfigId;
 use onemac_sim::fault::Incarnation;
 use onemac_sim::name::name;
-use onemac_sim::stories::{asleep, config, node, passes, whole};
+use onemac_sim::scenarios::{advance, config, converged_cluster, crashed_cluster, node};
 use onemac_sim::world::World;
 
 const LEASE: Duration = Duration::from_millis(800);
@@ -30,14 +30,14 @@ fn host(world: &World) -> (Node, Time) {
 /// Returns a host in each of its states, and the time on its clock.
 fn hosts() -> Vec<(Node, Time)> {
     let config = config(3, Partition::Serve);
-    let mut world = asleep(&config);
+    let mut world = crashed_cluster(&config);
     world.start(0, Incarnation::Later);
     let starting = host(&world);
-    passes(&mut world, 300);
+    advance(&mut world, 300);
     let joining = host(&world);
     let mut left = joining.clone();
     left.0.handle(left.1, Input::Leave);
-    let mut world = whole(&config);
+    let mut world = converged_cluster(&config);
     let serving = host(&world);
     world.feed(0, Input::Leave);
     vec![starting, joining, serving, host(&world), left]
@@ -47,35 +47,38 @@ fn hosts() -> Vec<(Node, Time)> {
 fn inputs(world: &World) -> Vec<(&'static str, Input, Duration)> {
     let (service, report) = (Some(world.cluster.services[0].name.clone()), node(world, 1).report());
     let mut cluster = world.cluster.clone();
-    cluster.definition = DefinitionId([8; 16]);
-    let follow = Follow { drain_timeout: LEASE, ..Follow::default() };
+    cluster.config = ConfigId([8; 16]);
+    let follow = ConnectionTracking { drain_timeout: LEASE, ..ConnectionTracking::default() };
     let round = Stamp { incarnation: 1, seq: 1 };
     let version = |newer, part| Input::OtherVersion { host: name(2), stamp: round, part, newer };
     let inputs = [
         ("time", Input::Tick),
         ("a frame", Input::Frame),
-        ("a report", Input::Heard(vec![Heard::by(&name(0), Arc::new(report))])),
+        ("a report", Input::ReportsReceived(vec![ReceivedReport::for_receiver(&name(0), Arc::new(report))])),
         ("sent", Input::Sent { at: Time::default() }),
         ("the kernel has done it", Input::Committed { change: 1, ok: true }),
         ("the kernel refuses", Input::Committed { change: 1, ok: false }),
         ("a renewal", Input::Renewed { until: Time(u64::MAX) }),
         ("another secret", Input::Unauthenticated { host: name(1) }),
-        ("an older version serves", version(false, Part::Serves)),
-        ("a newer version serves", version(true, Part::Serves)),
+        ("an older version serves", version(false, ServingRole::Serving)),
+        ("a newer version serves", version(true, ServingRole::Serving)),
         ("interrupted", Input::Link { up: false }),
         ("whole", Input::Link { up: true }),
         ("leave", Input::Leave),
         ("drain", Input::Drain { service: None }),
         ("resume a service", Input::Resume { service: service.clone() }),
         ("resume", Input::Resume { service: None }),
-        ("ill", Input::Health { service: service.unwrap_or_default(), ill: Some("refused".into()) }),
-        ("probes", Input::Sight(Sight::default())),
+        (
+            "ill",
+            Input::Health { service: service.unwrap_or_default(), health_failure: Some("refused".into()) },
+        ),
+        ("probes", Input::Delivery(Delivery::default())),
         ("weight", Input::Weight(0)),
         ("definition", Input::Stage(Box::new(Staged { cluster, follow, sources: Sources::new() }))),
         ("a scan", Input::Scanned(ConntrackScan::default())),
-        ("a list", Input::Listed { host: name(1), round, slices: Claims::new() }),
+        ("a list", Input::ConnectionsListed { host: name(1), round, slices: Claims::new() }),
         ("address", Input::Mac([2; 6])),
-        ("a stranger", Input::Answered { by: Some([2; 6]) }),
+        ("a stranger", Input::VipProbeReply { by: Some([2; 6]) }),
     ];
     let soon = inputs.map(|(name, input)| (name, input, Duration::from_millis(1)));
     soon.into_iter().chain([("a stall", Input::Tick, LEASE + Duration::from_millis(1))]).collect()
@@ -83,7 +86,7 @@ fn inputs(world: &World) -> Vec<(&'static str, Input, Duration)> {
 
 #[test]
 fn state_transitions_match_protocol_documentation() {
-    let inputs = inputs(&whole(&config(3, Partition::Serve)));
+    let inputs = inputs(&converged_cluster(&config(3, Partition::Serve)));
     let mut changes = Vec::new();
     for (host, now) in hosts() {
         for (name, input, later) in &inputs {

@@ -4,10 +4,10 @@ use onemac_core::node::{Mutation, Partition};
 use onemac_sim::check::Checks;
 use onemac_sim::clock::MS;
 use onemac_sim::config::Config;
-use onemac_sim::fault::{AdminCommand, Fault, Incarnation, Planned};
+use onemac_sim::convergence::is_converged;
+use onemac_sim::fault::{AdminCommand, Fault, Incarnation, PlannedFault};
 use onemac_sim::run::run;
-use onemac_sim::stories::{at, bits, config, cut, no_datagrams, violations};
-use onemac_sim::whole::is_whole;
+use onemac_sim::scenarios::{at, bits, config, cut, no_datagrams, violations};
 use onemac_sim::world::World;
 
 /// Host ns1 is listening with a different configuration and is cut off. Host ns2, which was joining when ns1 last heard
@@ -17,7 +17,7 @@ use onemac_sim::world::World;
 fn ignores_acknowledgements_from_before_view_was_reentered() {
     let plan = [
         at(142, Fault::Kill { host: 1 }),
-        at(156, Fault::Start { host: 1, incarnation: Incarnation::OtherDefinition }),
+        at(156, Fault::Start { host: 1, incarnation: Incarnation::OtherConfig }),
         at(311, cut(&[1, 2], &[0], 878)),
         at(831, Fault::Kill { host: 0 }),
         at(1299, cut(&[0, 2], &[1], 775)),
@@ -26,7 +26,7 @@ fn ignores_acknowledgements_from_before_view_was_reentered() {
     ];
     let broken = |rule: Option<Mutation>| violations(40, rule, &plan, &config(3, Partition::Serve));
     assert_eq!(broken(None), []);
-    assert!(broken(Some(Mutation::OldAnswers)).iter().any(|v| v.property == "never two owners"));
+    assert!(broken(Some(Mutation::StaleAcks)).iter().any(|v| v.property == "never two owners"));
 }
 
 /// Host ns1 starts a new incarnation and hears ns0 before its own kernel is ready. It only starts listening after that,
@@ -102,7 +102,7 @@ fn lease_without_quorum_acquires_no_slices() {
 /// side starts serving that much earlier.
 #[test]
 fn partition_is_recognised_after_agent_pause() {
-    let stop = |host| at(3970, Fault::Pause { host, ms: 300, kernel_goes_on: host == 0 });
+    let stop = |host| at(3970, Fault::Pause { host, ms: 300, kernel_continues: host == 0 });
     let parted = [at(4000, cut(&[0, 3], &[1, 2], 2100)), at(4000, cut(&[1, 2], &[0, 3], 2100))];
     let plan = [&parted[..], &[stop(0), stop(2), stop(3)]].concat();
     assert_eq!(violations(100, None, &plan, &config(4, Partition::Serve)), []);
@@ -143,7 +143,7 @@ fn handles_acknowledgement_older_than_the_lease() {
     let late = Fault::Link { from: bits(&[3]), to: bits(&[0, 1, 2]), loss: 100, late_ms: 1000, ms: 6916 };
     let plan =
         [at(13_060, cut(&[0, 1, 2], &[3], 9972)), at(15_380, late), at(19_844, cut(&[0, 2, 3], &[1], 8136))];
-    assert_eq!(violations(200, None, &plan, &Config::of_faults(270_198, None, None)), []);
+    assert_eq!(violations(200, None, &plan, &Config::faults_from_seed(270_198, None, None)), []);
 }
 
 /// Hosts ns0 and ns1 use different protocol versions and wait for ns2, which uses a third version and then fails. From
@@ -155,7 +155,7 @@ fn long_delay_between_versions_counts_as_partition() {
     let mut plan = [upgrade(3000, 0), upgrade(3000, 1), upgrade(4500, 1)].concat();
     plan.push(at(6000, Fault::Link { from: bits(&[1]), to: bits(&[0]), loss: 500, late_ms: 800, ms: 6000 }));
     plan.push(at(7000, Fault::Kill { host: 2 }));
-    let config = Config { trouble_ms: 12_000, ..config(3, Partition::Serve) };
+    let config = Config { fault_phase_ms: 12_000, ..config(3, Partition::Serve) };
     assert_eq!(violations(100, None, &plan, &config), []);
 }
 
@@ -169,7 +169,7 @@ fn host_announces_candidacy_after_waiting_for_other_version() {
         at(14_475, cut(&[1, 2, 3, 4], &[0], 3260)),
         at(17_073, cut(&[0, 1, 2, 4], &[3], 7773)),
     ];
-    assert_eq!(run(&Config::of_faults(62_652, None, None), &plan, false).violation, None);
+    assert_eq!(run(&Config::faults_from_seed(62_652, None, None), &plan, false).violation, None);
 }
 
 /// Host ns3 is alone when its disk fails, and the others join afterwards. Its next agent finds the old checkpoint but
@@ -182,7 +182,7 @@ fn agent_ignores_checkpoint_it_cannot_overwrite() {
     plan.push(at(8000, Fault::NoCheckpoint { host: 3, ms: 8000, removed: false }));
     plan.push(at(13_000, Fault::Kill { host: 3 }));
     plan.push(at(13_100, Fault::Start { host: 3, incarnation: Incarnation::Same }));
-    let config = Config { trouble_ms: 16_000, ..config(4, Partition::Serve) };
+    let config = Config { fault_phase_ms: 16_000, ..config(4, Partition::Serve) };
     assert_eq!(violations(20, None, &plan, &config), []);
 }
 
@@ -191,8 +191,8 @@ fn agent_ignores_checkpoint_it_cannot_overwrite() {
 #[test]
 fn crash_after_reload_keeps_peers_in_view() {
     for us in (0..4000).step_by(500) {
-        let mut plan: Vec<_> = (0..3).map(|host| at(4000, Fault::Stage { host, definition: 1 })).collect();
-        plan.push(Planned { at: 4000 * MS + us * 1000, fault: Fault::Kill { host: 1 } });
+        let mut plan: Vec<_> = (0..3).map(|host| at(4000, Fault::Stage { host, config: 1 })).collect();
+        plan.push(PlannedFault { at: 4000 * MS + us * 1000, fault: Fault::Kill { host: 1 } });
         plan.push(at(4050, Fault::Start { host: 1, incarnation: Incarnation::Same }));
         assert_eq!(violations(40, None, &plan, &config(3, Partition::Serve)), []);
     }
@@ -204,11 +204,11 @@ fn cluster_of_256_hosts_fails_over_within_three_seconds() {
     let config =
         Config { hosts: 256, slices: 256, reads_every_ms: 5, probes: false, ..config(256, Partition::Serve) };
     let mut world = World::new(config.clone(), &[], Checks::new(&config, &[]));
-    assert_eq!(world.run(6000 * MS, is_whole), Ok(true), "the cluster never came to be");
+    assert_eq!(world.run(6000 * MS, is_converged), Ok(true), "the cluster never came to be");
     assert!(world.hosts.iter().all(|host| host.node.is_some()));
     let died = world.now;
     world.kill(100);
-    assert!(!is_whole(&world));
-    assert_eq!(world.run(died + 3000 * MS, is_whole), Ok(true), "no agreement in time");
+    assert!(!is_converged(&world));
+    assert_eq!(world.run(died + 3000 * MS, is_converged), Ok(true), "no agreement in time");
     println!("agreed {} ms after the death", (world.now - died) / MS);
 }

@@ -1,11 +1,11 @@
 //! Tests for hosts that use different protocol versions.
 
 use onemac_core::node::{HoldReason, Input, Partition};
-use onemac_core::report::{Part, Stamp};
+use onemac_core::report::{ServingRole, Stamp};
 use onemac_sim::config::Config;
 use onemac_sim::fault::{Fault, Incarnation};
 use onemac_sim::name::name;
-use onemac_sim::stories::{asleep, config, node, owned, passes, status, whole};
+use onemac_sim::scenarios::{advance, config, converged_cluster, crashed_cluster, node, owned, status};
 use onemac_sim::world::World;
 
 const SLICES: u32 = 16;
@@ -19,85 +19,89 @@ fn start(world: &mut World, hosts: &[usize]) {
 }
 
 /// For `ms` milliseconds, feeds `hosts` reports saying that ns2 uses a different version and has this role.
-fn hears(world: &mut World, hosts: &[usize], part: Part, newer: bool, ms: u64) {
+fn feed_other_version(world: &mut World, hosts: &[usize], part: ServingRole, newer: bool, ms: u64) {
     for _ in 0..ms / 100 {
         let stamp = Stamp { incarnation: 1, seq: world.now };
         for host in hosts {
             world.feed(*host, Input::OtherVersion { host: name(2), stamp, part, newer });
         }
-        passes(world, 100);
+        advance(world, 100);
     }
 }
 
 /// Returns a host's current role and the number of slices that it accepts.
-fn takes(world: &World, host: usize) -> (Part, u32) {
-    (node(world, host).report().part(), world.accepts(host).len())
+fn role_and_slice_count(world: &World, host: usize) -> (ServingRole, u32) {
+    (node(world, host).report().serving_role(), world.accepted_slices(host).len())
 }
 
 #[test]
 fn joining_host_waits_for_serving_peers_and_newer_candidates() {
     for (part, newer, waits) in [
-        (Part::Serves, false, true),
-        (Part::Serves, true, true),
-        (Part::Candidate, true, true),
-        (Part::Candidate, false, false),
-        (Part::None, true, false),
+        (ServingRole::Serving, false, true),
+        (ServingRole::Serving, true, true),
+        (ServingRole::Candidate, true, true),
+        (ServingRole::Candidate, false, false),
+        (ServingRole::None, true, false),
     ] {
-        let mut world = asleep(&serve());
+        let mut world = crashed_cluster(&serve());
         world.has_unmodelled_machines = true;
         start(&mut world, &[0, 1]);
-        hears(&mut world, &[0, 1], part, newer, 3000);
+        feed_other_version(&mut world, &[0, 1], part, newer, 3000);
         let expected = waits.then(|| HoldReason::Version { hosts: [name(2)].into() });
         for host in 0..2 {
             assert_eq!(status(&world, host).hold, expected, "{part:?}, newer: {newer}");
         }
         assert_eq!(owned(&world).iter().sum::<u32>(), if waits { 0 } else { SLICES });
         // The hosts with the other version are now down.
-        passes(&mut world, 3000);
+        advance(&mut world, 3000);
         assert_eq!(owned(&world).iter().sum::<u32>(), SLICES);
     }
 }
 
 #[test]
 fn older_version_yields_when_both_serve() {
-    for (part, newer, stays) in
-        [(Part::Serves, false, true), (Part::Candidate, true, true), (Part::Serves, true, false)]
-    {
-        let mut world = whole(&serve());
+    for (part, newer, stays) in [
+        (ServingRole::Serving, false, true),
+        (ServingRole::Candidate, true, true),
+        (ServingRole::Serving, true, false),
+    ] {
+        let mut world = converged_cluster(&serve());
         [1, 2].into_iter().for_each(|host| world.kill(host));
-        passes(&mut world, 2000);
-        hears(&mut world, &[0], part, newer, 2000);
-        assert_eq!(world.accepts(0).is_empty(), !stays, "{part:?}, newer: {newer}");
-        passes(&mut world, 3000);
-        assert_eq!(world.accepts(0).len(), SLICES, "{:?}", status(&world, 0));
+        advance(&mut world, 2000);
+        feed_other_version(&mut world, &[0], part, newer, 2000);
+        assert_eq!(world.accepted_slices(0).is_empty(), !stays, "{part:?}, newer: {newer}");
+        advance(&mut world, 3000);
+        assert_eq!(world.accepted_slices(0).len(), SLICES, "{:?}", status(&world, 0));
     }
 }
 
 /// Hosts with the newer version have been serving without being heard, so there is no host left to hand over to.
 #[test]
 fn leaving_host_yields_to_newer_version() {
-    let mut world = whole(&serve());
+    let mut world = converged_cluster(&serve());
     world.kill(2);
-    passes(&mut world, 2000);
+    advance(&mut world, 2000);
     world.kill(1);
     world.feed(0, Input::Leave);
-    passes(&mut world, 100);
-    assert!(!world.accepts(0).is_empty());
-    hears(&mut world, &[0], Part::Serves, true, 100);
-    assert_eq!(world.accepts(0).len(), 0);
+    advance(&mut world, 100);
+    assert!(!world.accepted_slices(0).is_empty());
+    feed_other_version(&mut world, &[0], ServingRole::Serving, true, 100);
+    assert_eq!(world.accepted_slices(0).len(), 0);
 }
 
 /// Anyone can record gossip and frames and replay them.
 #[test]
 fn ignores_replayed_report_from_other_version() {
-    let mut world = whole(&serve());
+    let mut world = converged_cluster(&serve());
     world.kill(2);
-    passes(&mut world, 2000);
+    advance(&mut world, 2000);
     let incarnation = node(&world, 0).incarnation();
-    for (seq, part, ms) in [(7, Part::None, 2000), (6, Part::Serves, 100), (7, Part::Serves, 100)] {
+    for (seq, part, ms) in
+        [(7, ServingRole::None, 2000), (6, ServingRole::Serving, 100), (7, ServingRole::Serving, 100)]
+    {
         let stamp = Stamp { incarnation: 1, seq };
         world.feed(0, Input::OtherVersion { host: name(2), stamp, part, newer: true });
-        passes(&mut world, ms);
+        advance(&mut world, ms);
     }
     assert_eq!(node(&world, 0).incarnation(), incarnation);
 }
@@ -105,13 +109,13 @@ fn ignores_replayed_report_from_other_version() {
 /// A host that is not in the configuration must not trigger a new incarnation.
 #[test]
 fn ignores_other_version_from_unconfigured_host() {
-    let mut world = whole(&config(2, Partition::Serve));
+    let mut world = converged_cluster(&config(2, Partition::Serve));
     let incarnation = node(&world, 0).incarnation();
     let stamp = Stamp { incarnation: 1, seq: 1 };
     for host in ["nobody".into(), name(0)] {
-        world.feed(0, Input::OtherVersion { host, stamp, part: Part::Serves, newer: true });
+        world.feed(0, Input::OtherVersion { host, stamp, part: ServingRole::Serving, newer: true });
     }
-    passes(&mut world, 2000);
+    advance(&mut world, 2000);
     assert_eq!(node(&world, 0).incarnation(), incarnation);
 }
 
@@ -119,16 +123,16 @@ fn ignores_other_version_from_unconfigured_host() {
 #[test]
 fn waiting_host_announces_candidacy_for_one_expiry() {
     for newer in [true, false] {
-        let mut world = asleep(&serve());
+        let mut world = crashed_cluster(&serve());
         start(&mut world, &[0]);
-        hears(&mut world, &[0], Part::Serves, newer, 3000);
-        assert_eq!(takes(&world, 0), (Part::None, 0));
+        feed_other_version(&mut world, &[0], ServingRole::Serving, newer, 3000);
+        assert_eq!(role_and_slice_count(&world, 0), (ServingRole::None, 0));
         for _ in 0..8 {
-            hears(&mut world, &[0], Part::None, newer, 100);
-            assert_eq!(takes(&world, 0), (Part::Candidate, 0));
+            feed_other_version(&mut world, &[0], ServingRole::None, newer, 100);
+            assert_eq!(role_and_slice_count(&world, 0), (ServingRole::Candidate, 0));
         }
-        hears(&mut world, &[0], Part::None, newer, 400);
-        assert_eq!(takes(&world, 0), (Part::Serves, SLICES));
+        feed_other_version(&mut world, &[0], ServingRole::None, newer, 400);
+        assert_eq!(role_and_slice_count(&world, 0), (ServingRole::Serving, SLICES));
     }
 }
 
@@ -138,35 +142,39 @@ fn waiting_host_announces_candidacy_for_one_expiry() {
 fn short_pause_does_not_expire_peers_of_other_version() {
     for offset in (0..100).step_by(20) {
         for ms in [700, 750, 780, 795] {
-            let mut world = asleep(&serve());
+            let mut world = crashed_cluster(&serve());
             world.has_unmodelled_machines = true;
             start(&mut world, &[0]);
-            passes(&mut world, offset);
-            hears(&mut world, &[0], Part::Serves, false, 5000);
-            world.befall(Fault::Pause { host: 0, ms, kernel_goes_on: true });
-            passes(&mut world, ms);
+            advance(&mut world, offset);
+            feed_other_version(&mut world, &[0], ServingRole::Serving, false, 5000);
+            world.inject_fault(Fault::Pause { host: 0, ms, kernel_continues: true });
+            advance(&mut world, ms);
             for _ in 0..3 {
-                passes(&mut world, 5);
-                hears(&mut world, &[0], Part::Serves, false, 100);
+                advance(&mut world, 5);
+                feed_other_version(&mut world, &[0], ServingRole::Serving, false, 100);
             }
-            assert_eq!(world.accepts(0).len(), 0, "offset {offset}, nap {ms}: serves beside another version");
+            assert_eq!(
+                world.accepted_slices(0).len(),
+                0,
+                "offset {offset}, nap {ms}: serves beside another version"
+            );
         }
     }
 }
 
 /// Returns a world in which ns0 and ns1 use the old protocol version, and ns2 uses the new one.
 fn two_versions(partition: Partition) -> World {
-    let mut world = asleep(&config(3, partition));
+    let mut world = crashed_cluster(&config(3, partition));
     world.hosts[2].version = 2;
     world
 }
 
 /// Runs both versions for `ms` milliseconds, asserting that they never serve at the same time. Returns the number of
 /// slices that each version accepts at the end.
-fn side_by_side(world: &mut World, ms: u64) -> (u32, u32) {
+fn run_both_versions(world: &mut World, ms: u64) -> (u32, u32) {
     let mut accepted = (0, 0);
     for _ in 0..ms / 20 {
-        passes(world, 20);
+        advance(world, 20);
         let owned = owned(world);
         accepted = (owned[0] + owned[1], owned[2]);
         assert!(accepted.0 == 0 || accepted.1 == 0, "both versions serve: {owned:?}");
@@ -181,9 +189,9 @@ fn different_versions_never_serve_simultaneously() {
         for (first, second) in [(&[0, 1][..], &[2][..]), (&[2], &[0, 1])] {
             let mut world = two_versions(Partition::Serve);
             start(&mut world, first);
-            side_by_side(&mut world, later);
+            run_both_versions(&mut world, later);
             start(&mut world, second);
-            let (old, new) = side_by_side(&mut world, 4000);
+            let (old, new) = run_both_versions(&mut world, 4000);
             assert_eq!(old + new, SLICES, "{second:?} start {later} ms later: nobody serves");
         }
     }
@@ -195,7 +203,7 @@ fn different_versions_never_serve_simultaneously() {
 fn majority_does_not_wait_forever_for_newer_minority() {
     let mut world = two_versions(Partition::Majority);
     start(&mut world, &[0, 1, 2]);
-    assert_eq!(side_by_side(&mut world, 10_000), (SLICES, 0));
+    assert_eq!(run_both_versions(&mut world, 10_000), (SLICES, 0));
 }
 
 /// Like the previous test, but with the `serve` policy, and the upgraded host temporarily has no carrier.
@@ -203,9 +211,9 @@ fn majority_does_not_wait_forever_for_newer_minority() {
 fn does_not_wait_for_newer_version_that_cannot_serve() {
     let mut world = two_versions(Partition::Serve);
     start(&mut world, &[0, 1, 2]);
-    world.befall(Fault::Unplug { host: 2, ms: 10_000, gossip_too: false });
-    assert_eq!(side_by_side(&mut world, 9500), (SLICES, 0));
-    assert_eq!(side_by_side(&mut world, 4000), (SLICES, 0));
+    world.inject_fault(Fault::Unplug { host: 2, ms: 10_000, gossip_too: false });
+    assert_eq!(run_both_versions(&mut world, 9500), (SLICES, 0));
+    assert_eq!(run_both_versions(&mut world, 4000), (SLICES, 0));
 }
 
 /// The last host of a version is asked to leave while it has connections, and is then resumed.
@@ -214,13 +222,13 @@ fn last_host_of_a_version_hands_over_when_stopped() {
     for (leaver, other) in [(0, 2), (2, 0)] {
         let mut world = two_versions(Partition::Serve);
         start(&mut world, &[leaver]);
-        side_by_side(&mut world, 3000);
-        assert_eq!(world.accepts(leaver).len(), SLICES);
+        run_both_versions(&mut world, 3000);
+        assert_eq!(world.accepted_slices(leaver).len(), SLICES);
         world.feed(leaver, Input::Leave);
         start(&mut world, &[other]);
-        side_by_side(&mut world, 300);
+        run_both_versions(&mut world, 300);
         world.feed(leaver, Input::Resume { service: None });
-        side_by_side(&mut world, 6000);
+        run_both_versions(&mut world, 6000);
         assert_eq!(owned(&world).iter().sum::<u32>(), SLICES, "ns{leaver} leaves");
     }
 }

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use onemac_test_env::moves::{Kind, Move, Script};
-use onemac_test_env::tcp::trial::{self, HEADS, Traffic};
-use onemac_test_env::tcp::{Crowd, Load, Newcomers};
+use onemac_test_env::moves::{Kind, Operation, Script};
+use onemac_test_env::tcp::trial::{self, COLUMN_HEADERS, Traffic};
+use onemac_test_env::tcp::{ConnectionGenerator, ConnectionPool, Load};
 use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
 
@@ -56,12 +56,12 @@ pub struct Options {
 }
 
 impl Options {
-    fn does(&self, part: &str) -> bool {
+    fn should_run(&self, part: &str) -> bool {
         self.only.as_deref().map_or(part != "cost", |only| only == part)
     }
 
     fn load(&self, connections: usize) -> Load {
-        Load { every: Duration::from_millis(self.every), ..Load::of(connections) }
+        Load { interval: Duration::from_millis(self.every), ..Load::with_connections(connections) }
     }
 
     fn traffic(&self) -> Traffic {
@@ -84,25 +84,25 @@ pub fn run(options: Options) -> Result<ExitCode> {
     }
     let _line = progress::show();
     let mut missed = Vec::new();
-    if options.does("cost") {
+    if options.should_run("cost") {
         cost(&options)?;
     }
-    if options.does("moves") {
+    if options.should_run("moves") {
         missed.extend(moves(&options, &script)?);
     }
-    if options.does("death") {
+    if options.should_run("death") {
         // The second run covers the case where other hosts hold connections in the failed host's slices.
-        let drained = [Move::Drain(3), Move::Drain(1), Move::Resume(3)];
+        let drained = [Operation::Drain(3), Operation::Drain(1), Operation::Resume(3)];
         for (before, when) in [(&[][..], ""), (&drained, " whose slices have connections on other hosts")] {
             // Keep the total number of connections the same in both runs.
             let crowds = 1 + before.len();
             let traffic = Traffic { load: options.load(options.connections / crowds), ..options.traffic() };
-            let death = trial::death(&Plan::hosts(options.hosts), before, traffic)?;
+            let death = trial::run_host_failure(&Plan::hosts(options.hosts), before, traffic)?;
             say!("\nFailure of a host{when}: {death}");
-            missed.extend(death.ensure_told(0).err().map(|error| error.to_string()));
+            missed.extend(death.ensure_clients_reset(0).err().map(|error| error.to_string()));
         }
     }
-    if options.does("dns") {
+    if options.should_run("dns") {
         missed.extend(queries(&options, &script)?);
     }
     for goal in &missed {
@@ -114,13 +114,13 @@ pub fn run(options: Options) -> Result<ExitCode> {
 fn moves(options: &Options, script: &Script) -> Result<Vec<String>> {
     let Options { connections, newcomers, hosts, seed, .. } = options;
     say!(
-        "{connections} connections, {newcomers} new ones per second, {hosts} hosts, {} operations (seed {seed})\n{HEADS}",
+        "{connections} connections, {newcomers} new ones per second, {hosts} hosts, {} operations (seed {seed})\n{COLUMN_HEADERS}",
         script.moves.len()
     );
     let mut missed = Vec::new();
-    let report = trial::moves(&Plan::hosts(options.hosts), script, options.traffic(), |row| {
+    let report = trial::run_operations(&Plan::hosts(options.hosts), script, options.traffic(), |row| {
         say!("{row}");
-        missed.extend(row.ensure_unnoticed().err().map(|error| error.to_string()));
+        missed.extend(row.ensure_no_disruption().err().map(|error| error.to_string()));
         Ok(())
     })?;
     say!("Final state: {report}");
@@ -136,8 +136,8 @@ fn queries(options: &Options, script: &Script) -> Result<Vec<String>> {
         say!("{:<32} {counts}", "baseline");
         Ok(())
     };
-    trial::queries(&Plan::hosts(options.hosts), script, options.queries, calm, |row| {
-        let (what, counts) = (row.done.what, row.counts);
+    trial::run_queries(&Plan::hosts(options.hosts), script, options.queries, calm, |row| {
+        let (what, counts) = (row.done.operation, row.counts);
         say!("{:<32} {counts}", what.to_string());
         let (times, sent, lost) = by_kind.entry(what.kind()).or_default();
         (*times, *sent, *lost) = (*times + 1, *sent + counts.sent, *lost + counts.lost);
@@ -157,19 +157,19 @@ fn queries(options: &Options, script: &Script) -> Result<Vec<String>> {
 fn cost(options: &Options) -> Result<()> {
     const SPAN: Duration = Duration::from_secs(10);
     let lab = Lab::build(&Plan::hosts(options.hosts))?;
-    lab.start_echoes()?;
+    lab.start_echo_servers()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     let measure = |what: &str| -> Result<()> {
         sleep(Duration::from_secs(1));
-        let (threads, machine, at) = (by_thread()?, busy()?, Instant::now());
-        let agents = of_agents(&lab)?;
+        let (threads, machine, at) = (cpu_time_by_thread()?, machine_busy_time()?, Instant::now());
+        let agents = agents_cpu_time(&lab)?;
         sleep(SPAN);
         let spent = at.elapsed().as_secs_f64();
         let percent = |now: Duration, then: Duration| now.saturating_sub(then).as_secs_f64() / spent * 100.0;
-        say!("\n{what}: the machine used {:.1} % of one CPU", percent(busy()?, machine));
-        say!("  {:<12} {:5.1} %", "agents", percent(of_agents(&lab)?, agents));
-        for (name, now) in by_thread()? {
+        say!("\n{what}: the machine used {:.1} % of one CPU", percent(machine_busy_time()?, machine));
+        say!("  {:<12} {:5.1} %", "agents", percent(agents_cpu_time(&lab)?, agents));
+        for (name, now) in cpu_time_by_thread()? {
             let share = percent(now, threads.get(&name).copied().unwrap_or_default());
             if share >= 0.05 {
                 say!("  {name:<12} {share:5.1} %");
@@ -178,10 +178,10 @@ fn cost(options: &Options) -> Result<()> {
         Ok(())
     };
     measure("Agents only")?;
-    let crowd = Crowd::open_with(lab.clients(), options.traffic().load)?;
+    let crowd = ConnectionPool::open_with(lab.clients(), options.traffic().load)?;
     measure(&format!("{} connections, a byte each way every {} ms", options.connections, options.every))?;
     say!("  {}", crowd.report());
-    let newcomers = Newcomers::start(lab.clients(), options.newcomers, options.seed)?;
+    let newcomers = ConnectionGenerator::start(lab.clients(), options.newcomers, options.seed)?;
     measure(&format!("Plus {} new connections per second", options.newcomers))?;
     say!("  {}\n  {}", crowd.report(), newcomers.stop()?);
     say!("  Final state: {}", crowd.close()?);
@@ -189,34 +189,34 @@ fn cost(options: &Options) -> Result<()> {
 }
 
 /// Returns the CPU time of this process's threads, by thread name. `schedstat` reports nanoseconds, see proc(5).
-fn by_thread() -> Result<BTreeMap<String, Duration>> {
+fn cpu_time_by_thread() -> Result<BTreeMap<String, Duration>> {
     let mut times = BTreeMap::new();
     for task in fs::read_dir("/proc/self/task")? {
         let task = task?.path();
         let name = fs::read_to_string(task.join("comm"))?.trim().to_owned();
-        *times.entry(name).or_default() += ran(&task)?;
+        *times.entry(name).or_default() += task_cpu_time(&task)?;
     }
     Ok(times)
 }
 
-fn of_agents(lab: &Lab) -> Result<Duration> {
+fn agents_cpu_time(lab: &Lab) -> Result<Duration> {
     let mut sum = Duration::ZERO;
     for pid in lab.hosts().iter().filter_map(|host| host.agent_pid()) {
         for task in fs::read_dir(format!("/proc/{pid}/task"))? {
-            sum += ran(&task?.path())?;
+            sum += task_cpu_time(&task?.path())?;
         }
     }
     Ok(sum)
 }
 
-fn ran(task: &std::path::Path) -> Result<Duration> {
+fn task_cpu_time(task: &std::path::Path) -> Result<Duration> {
     let text = fs::read_to_string(task.join("schedstat"))?;
     let nanos = text.split_whitespace().next().context("schedstat is empty")?;
     Ok(Duration::from_nanos(nanos.parse()?))
 }
 
 /// Returns the total non-idle time of all CPUs. `/proc/stat` counts ticks of 10 ms, see proc(5).
-fn busy() -> Result<Duration> {
+fn machine_busy_time() -> Result<Duration> {
     let text = fs::read_to_string("/proc/stat")?;
     let line = text.lines().next().context("/proc/stat is empty")?;
     let ticks: Vec<u64> = line.split_whitespace().skip(1).filter_map(|word| word.parse().ok()).collect();

@@ -10,27 +10,30 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use onemac_test_env::faults::Busy;
+use onemac_test_env::faults::BusyLoops;
 use onemac_test_env::numbered::{Clients, Load};
-use onemac_test_env::watch::{Signs, Stills, Usage, log_length, logged_since, mean, percents};
+use onemac_test_env::watch::{
+    CpuUsage, ProblemCounts, StallMonitor, cpu_percentages, log_length, logged_since, mean,
+};
 use onemac_test_env::{Host, Lab, Plan};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
 /// Number of busy-loop processes, which run at normal priority.
-const BUSY: usize = 4;
+const BUSY_LOOPS: usize = 4;
 /// A light client load, just enough to detect a slice with the wrong owner. The benchmark measures the agents, not the
 /// clients.
-const LOAD: Load = Load { v4: 25, v6: 25, every: Duration::from_millis(100) };
+const LOAD: Load = Load { v4: 25, v6: 25, interval: Duration::from_millis(100) };
 
 #[derive(Serialize)]
-struct Figures {
+struct Measurements {
     hosts: u8,
     seconds: u64,
     busy_loops: usize,
     /// This field and the next two are totals over the logs of all hosts.
     false_deaths: usize,
-    leases_lapsed: usize,
+    #[serde(rename = "leases_lapsed")]
+    leases_expired: usize,
     stalls: usize,
     /// Mean and maximum CPU usage of an agent, as a percentage of one CPU.
     agent_cpu_percent: f64,
@@ -79,7 +82,7 @@ pub fn run(options: Options) -> Result<()> {
     let span = Duration::from_secs(if quick { 20 } else { 60 * minutes });
     let _line = progress::show();
     if idle {
-        let idle = rest(hosts, span, apart, lease.as_deref())?;
+        let idle = measure_idle(hosts, span, apart, lease.as_deref())?;
         if json {
             say!("{}", serde_json::to_string(&idle)?);
         } else {
@@ -111,7 +114,7 @@ pub fn run(options: Options) -> Result<()> {
             figures.busy_loops,
             figures.seconds,
             figures.false_deaths,
-            figures.leases_lapsed,
+            figures.leases_expired,
             figures.stalls,
             figures.agent_cpu_percent,
             figures.agent_cpu_percent_max,
@@ -130,7 +133,7 @@ pub fn run(options: Options) -> Result<()> {
 
 /// Resource usage of idle agents.
 #[derive(Serialize)]
-struct Idle {
+struct IdleUsage {
     hosts: u8,
     gossip_apart: bool,
     seconds: u64,
@@ -149,17 +152,17 @@ struct Idle {
 }
 
 /// The second interface of each host.
-const GOSSIP_DEVICE: &str = "eth1";
+const GOSSIP_INTERFACE: &str = "eth1";
 
 /// Timeout for the cluster to converge.
-const AGREED: Duration = Duration::from_secs(300);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time to wait for the effects of startup to subside.
-const CALM: Duration = Duration::from_secs(5);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-fn rest(hosts: u8, span: Duration, apart: bool, lease: Option<&str>) -> Result<Idle> {
+fn measure_idle(hosts: u8, span: Duration, apart: bool, lease: Option<&str>) -> Result<IdleUsage> {
     let mut plan = Plan::hosts(hosts);
     if apart {
-        plan = plan.gossip_apart();
+        plan = plan.with_gossip_network();
     }
     if let Some(lease) = lease {
         plan = plan.lease(lease);
@@ -167,21 +170,21 @@ fn rest(hosts: u8, span: Duration, apart: bool, lease: Option<&str>) -> Result<I
     let lab = Lab::build(&plan)?;
     let began = Instant::now();
     lab.start_agents()?;
-    lab.settles_within(AGREED)?;
+    lab.settles_within(CONVERGENCE_TIMEOUT)?;
     let agreed_s = began.elapsed().as_secs_f64();
-    sleep(CALM);
-    let usage = || lab.hosts().iter().map(Usage::of_agent).collect::<Result<Vec<_>>>();
+    sleep(SETTLE_TIME);
+    let usage = || lab.hosts().iter().map(CpuUsage::for_agent).collect::<Result<Vec<_>>>();
     let traffic = || lab.hosts().iter().map(|host| traffic(host, apart)).collect::<Result<Vec<_>>>();
     let (before, sent, from) = (usage()?, traffic()?, Instant::now());
-    progress::pass("measuring", span);
+    progress::sleep_with_progress("measuring", span);
     let (sent_after, after, took) = (traffic()?, usage()?, from.elapsed());
     let rate = |n: usize| {
         let total: u64 = sent_after.iter().zip(&sent).map(|(after, before)| after[n] - before[n]).sum();
         total as f64 / f64::from(hosts) / took.as_secs_f64()
     };
-    let (ran, _) = percents(&before, &after, took);
+    let (ran, _) = cpu_percentages(&before, &after, took);
     let load = std::fs::read_to_string("/proc/loadavg")?;
-    Ok(Idle {
+    Ok(IdleUsage {
         hosts,
         gossip_apart: apart,
         seconds: span.as_secs(),
@@ -199,7 +202,7 @@ fn rest(hosts: u8, span: Duration, apart: bool, lease: Option<&str>) -> Result<I
 /// Returns a host's traffic counters: bytes sent, frames sent, bytes received and frames received.
 fn traffic(host: &Host, apart: bool) -> Result<[u64; 4]> {
     let mut sum = [0; 4];
-    let devices: &[&str] = if apart { &["eth0", GOSSIP_DEVICE] } else { &["eth0"] };
+    let devices: &[&str] = if apart { &["eth0", GOSSIP_INTERFACE] } else { &["eth0"] };
     for device in devices {
         for (sum, what) in sum.iter_mut().zip(["tx_bytes", "tx_packets", "rx_bytes", "rx_packets"]) {
             let file = format!("/sys/class/net/{device}/statistics/{what}");
@@ -209,7 +212,7 @@ fn traffic(host: &Host, apart: bool) -> Result<[u64; 4]> {
     Ok(sum)
 }
 
-fn measure(hosts: u8, span: Duration, verbose: bool) -> Result<Figures> {
+fn measure(hosts: u8, span: Duration, verbose: bool) -> Result<Measurements> {
     let lab = Lab::build(&Plan::hosts(hosts))?;
     lab.start_responders()?;
     lab.start_agents()?;
@@ -222,28 +225,28 @@ fn measure(hosts: u8, span: Duration, verbose: bool) -> Result<Figures> {
 
     // Skip the lines that were logged during startup.
     let logged = lab.hosts().iter().map(log_length).collect::<Result<Vec<_>>>()?;
-    let before = lab.hosts().iter().map(Usage::of_agent).collect::<Result<Vec<_>>>()?;
+    let before = lab.hosts().iter().map(CpuUsage::for_agent).collect::<Result<Vec<_>>>()?;
     let from = Instant::now();
-    let stills = Stills::watch()?;
-    let busy = Busy::start(&lab, BUSY)?;
-    progress::pass("measuring", span);
-    let after = lab.hosts().iter().map(Usage::of_agent).collect::<Result<Vec<_>>>()?;
+    let stills = StallMonitor::start()?;
+    let busy = BusyLoops::start(&lab, BUSY_LOOPS)?;
+    progress::sleep_with_progress("measuring", span);
+    let after = lab.hosts().iter().map(CpuUsage::for_agent).collect::<Result<Vec<_>>>()?;
     let to = Instant::now();
     drop(busy);
     let machine_stood_still_ms = stills.longest()?.as_millis();
 
     let tally = clients.stop()?;
-    let mut signs = Signs::default();
+    let mut signs = ProblemCounts::default();
     for (host, logged) in lab.hosts().iter().zip(logged) {
         for line in logged_since(host, logged)? {
-            signs.note(&line);
+            signs.record_line(&line);
             if verbose {
                 say!("{}: {line}", host.name());
             }
         }
     }
-    for (silence, host) in tally.silences(from, to, LOAD.every * 4).iter().filter(|_| verbose) {
-        let at = tally.unix(silence.from).as_secs_f64() % 60.0;
+    for (silence, host) in tally.outages(from, to, LOAD.interval * 4).iter().filter(|_| verbose) {
+        let at = tally.unix_time(silence.from).as_secs_f64() % 60.0;
         say!(
             "{} got no reply for {:?}, from second {at:.3} of the minute until h{} answered",
             silence.client,
@@ -251,20 +254,20 @@ fn measure(hosts: u8, span: Duration, verbose: bool) -> Result<Figures> {
             host.unwrap_or(0)
         );
     }
-    let (ran, waited) = percents(&before, &after, to - from);
-    Ok(Figures {
+    let (ran, waited) = cpu_percentages(&before, &after, to - from);
+    Ok(Measurements {
         hosts,
         seconds: span.as_secs(),
-        busy_loops: BUSY,
-        false_deaths: signs.deaths,
-        leases_lapsed: signs.lapses,
+        busy_loops: BUSY_LOOPS,
+        false_deaths: signs.hosts_down,
+        leases_expired: signs.lease_expiries,
         stalls: signs.stalls,
         agent_cpu_percent: mean(&ran),
         agent_cpu_percent_max: ran.iter().copied().fold(0.0, f64::max),
         agent_waits_percent: mean(&waited),
         lost: tally.lost(),
-        answered_twice: tally.twice().len(),
+        answered_twice: tally.duplicates().len(),
         machine_stood_still_ms,
-        longest_silence_ms: tally.longest_silence(from, to).context("no clients")?.length.as_millis(),
+        longest_silence_ms: tally.longest_outage(from, to).context("no clients")?.length.as_millis(),
     })
 }

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
-use onemac_test_env::keepalived::{Behind, Keepalived, Way};
+use onemac_test_env::keepalived::{Forwarder, ForwardingMethod, Keepalived};
 use onemac_test_env::numbered::{self, Clients, Responder};
-use onemac_test_env::tcp::{Crowd, EchoServer, Load};
+use onemac_test_env::tcp::{ConnectionPool, EchoServer, Load};
 use onemac_test_env::{Lab, Plan, Process, RealServer, addr, poll_until};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
@@ -17,23 +17,23 @@ use serde::Serialize;
 const SERVERS: u8 = 3;
 /// With `--changes`, the configuration has this additional server, which fails during the run. The server with the next
 /// number is added at runtime.
-const DYING: u8 = SERVERS + 1;
+const FAILING_SERVER: u8 = SERVERS + 1;
 /// The ports of [`numbered`] and of [`EchoServer`].
 const PORTS: [(&str, u16); 2] = [("udp", 7007), ("tcp", 7008)];
 /// Each client sends a query every 10 ms, which is the resolution of the outage measurement.
-const ASKING: numbered::Load = numbered::Load { v4: 50, v6: 0, every: Duration::from_millis(10) };
+const QUERY_LOAD: numbered::Load = numbered::Load { v4: 50, v6: 0, interval: Duration::from_millis(10) };
 /// Multiplier for the query interval on an emulated machine, which is slower.
-const PACE: u32 = 10;
+const EMULATION_SLOWDOWN: u32 = 10;
 /// Time that IPVS needs to synchronise connections to the other directors.
-const TOLD: Duration = Duration::from_secs(5);
+const SYNC_DELAY: Duration = Duration::from_secs(5);
 /// Delay between real server changes, and between the last change and the power cut.
-const BETWEEN: Duration = Duration::from_millis(300);
+const CHANGE_INTERVAL: Duration = Duration::from_millis(300);
 /// Shortest gap between replies that counts as an outage for a client.
-const NOTICED: Duration = Duration::from_millis(100);
+const OUTAGE_THRESHOLD: Duration = Duration::from_millis(100);
 /// A connection that survives gets its reply within this time. The client's kernel retransmits after 200 ms, 400 ms,
 /// 800 ms and so on.
-const LIVES: Duration = Duration::from_secs(30);
-const PATIENCE: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The kernel subsystem that forwards packets.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -58,11 +58,17 @@ const fn onemac(heartbeat: u32, lease: u32, scheduler: &'static str, sync: bool)
 }
 
 impl Engine {
-    fn ways(self) -> [(Way, &'static str); 3] {
-        let gateway = (Way::Gateway, "nat, shared gateway");
+    fn forwarding_methods(self) -> [(ForwardingMethod, &'static str); 3] {
+        let gateway = (ForwardingMethod::Gateway, "nat, shared gateway");
         match self {
-            Self::Nft => [(Way::Direct, "direct"), gateway, (Way::Masqueraded, "nat with snat")],
-            Self::Ipvs => [(Way::Direct, "direct"), (Way::Tunnel, "tunnel"), gateway],
+            Self::Nft => [
+                (ForwardingMethod::Direct, "direct"),
+                gateway,
+                (ForwardingMethod::Masqueraded, "nat with snat"),
+            ],
+            Self::Ipvs => {
+                [(ForwardingMethod::Direct, "direct"), (ForwardingMethod::Tunnel, "tunnel"), gateway]
+            }
         }
     }
 
@@ -89,22 +95,22 @@ impl Engine {
 }
 
 #[derive(Serialize)]
-struct Figures {
+struct Measurements {
     way: &'static str,
     directors: String,
     connections: usize,
     /// Results of each power cut. The printed table shows their medians and worst values.
-    cuts: Vec<Cut>,
+    cuts: Vec<PowerCutResult>,
 }
 
 #[derive(Serialize)]
-struct Cut {
-    /// Number of connections that broke or still had no reply after [`LIVES`], excluding those to the failed real
+struct PowerCutResult {
+    /// Number of connections that broke or still had no reply after [`RECOVERY_TIMEOUT`], excluding those to the failed real
     /// server.
     lost: usize,
     /// Number of connections to the failed real server.
     of_dead_server: usize,
-    /// Number of clients that got no reply for longer than [`NOTICED`].
+    /// Number of clients that got no reply for longer than [`OUTAGE_THRESHOLD`].
     noticed: usize,
     /// Longest gap between replies for any client that continuously sends new queries.
     outage_ms: u128,
@@ -141,8 +147,8 @@ pub struct Options {
 
 impl Options {
     /// Returns the number of real servers in the configuration.
-    fn defined(&self) -> u8 {
-        if self.changes { DYING } else { SERVERS }
+    fn configured_servers(&self) -> u8 {
+        if self.changes { FAILING_SERVER } else { SERVERS }
     }
 }
 
@@ -157,7 +163,7 @@ pub fn run(options: Options) -> Result<()> {
         say!(
             "Two directors, {} real servers, {} connections. One director loses power. Median of {} runs, worst \
              in brackets\n{:<21}{:<36}{:>14}{:>16}{:>20}{:>22}",
-            options.defined(),
+            options.configured_servers(),
             options.connections,
             options.runs,
             "",
@@ -169,7 +175,7 @@ pub fn run(options: Options) -> Result<()> {
         );
     }
     let mut missed = Vec::new();
-    for (way, called) in options.engine.ways() {
+    for (way, called) in options.engine.forwarding_methods() {
         for directors in options.engine.directors() {
             let row = format!("{called}, {}", directors.name());
             let is_wanted = options.only.as_ref().is_none_or(|only| row.contains(only));
@@ -177,18 +183,25 @@ pub fn run(options: Options) -> Result<()> {
                 continue;
             }
             let cut = |run: u16| {
-                progress::part(called, usize::from(run) + 1, options.runs.into());
+                progress::set_stage(called, usize::from(run) + 1, options.runs.into());
                 cut(&options, way, directors).with_context(|| row.clone())
             };
             let cuts = (0..options.runs).map(cut).collect::<Result<Vec<_>>>()?;
-            let figures =
-                Figures { way: called, directors: directors.name(), connections: options.connections, cuts };
+            let figures = Measurements {
+                way: called,
+                directors: directors.name(),
+                connections: options.connections,
+                cuts,
+            };
             match options.json {
                 true => say!("{}", serde_json::to_string(&figures)?),
                 false => say!("{}", figures.row()),
             }
             let lost: usize = figures.cuts.iter().map(|cut| cut.lost).sum();
-            if lost > 0 && way != Way::Masqueraded && matches!(directors, Directors::Onemac { .. }) {
+            if lost > 0
+                && way != ForwardingMethod::Masqueraded
+                && matches!(directors, Directors::Onemac { .. })
+            {
                 missed.push(format!("{called}, {}: {lost} connections lost", figures.directors));
             }
         }
@@ -211,9 +224,9 @@ impl Directors {
     }
 }
 
-impl Figures {
+impl Measurements {
     fn row(&self) -> String {
-        let of = |figure: &dyn Fn(&Cut) -> u128| {
+        let of = |figure: &dyn Fn(&PowerCutResult) -> u128| {
             let mut all: Vec<u128> = self.cuts.iter().map(figure).collect();
             all.sort_unstable();
             (all[all.len() / 2], all[all.len() - 1])
@@ -229,7 +242,7 @@ impl Figures {
             self.way,
             self.directors,
             count(of(&|cut| cut.lost as u128)),
-            count(of(&|cut| cut.noticed as u128)) + &format!(" of {}", ASKING.v4),
+            count(of(&|cut| cut.noticed as u128)) + &format!(" of {}", QUERY_LOAD.v4),
             time(of(&|cut| cut.outage_ms)),
             time(of(&|cut| cut.waited_ms)),
         )
@@ -237,23 +250,24 @@ impl Figures {
 }
 
 /// Measures one power cut. Each cut uses a new lab, so both directors start from a clean state.
-fn cut(options: &Options, way: Way, directors: Directors) -> Result<Cut> {
+fn cut(options: &Options, method: ForwardingMethod, directors: Directors) -> Result<PowerCutResult> {
     let (engine, connections) = (options.engine, options.connections);
-    let lab = Lab::build(&plan(engine, way, directors, options.defined()))?;
-    let by_themselves = matches!(way, Way::Direct | Way::Tunnel);
+    let lab = Lab::build(&plan(engine, method, directors, options.configured_servers()))?;
+    let by_themselves = matches!(method, ForwardingMethod::Direct | ForwardingMethod::Tunnel);
     let server = |number| match by_themselves {
         true => RealServer::start(&lab, number),
-        false => RealServer::start_behind(&lab, number),
+        false => RealServer::start_behind_directors(&lab, number),
     };
-    let servers =
-        (1..=options.defined() + u8::from(options.changes)).map(server).collect::<Result<Vec<_>>>()?;
+    let servers = (1..=options.configured_servers() + u8::from(options.changes))
+        .map(server)
+        .collect::<Result<Vec<_>>>()?;
     let mut answering = Vec::new();
     for (number, server) in (1..).zip(&servers) {
         let mut addresses = vec![server.v4()];
         if by_themselves {
-            match way {
-                Way::Tunnel => server.prepare(lab.host(1), "lasting")?,
-                _ => server.hold_vips()?,
+            match method {
+                ForwardingMethod::Tunnel => server.prepare(lab.host(1), "lasting")?,
+                _ => server.assign_vips()?,
             }
             addresses.push(addr::VIP4.into());
         }
@@ -262,12 +276,12 @@ fn cut(options: &Options, way: Way, directors: Directors) -> Result<Cut> {
     }
     let _running: Vec<Process> = match directors {
         Directors::Keepalived(adverts) => {
-            let behind = match engine {
-                Engine::Nft => Behind::Nftables,
-                Engine::Ipvs => Behind::Ipvs,
+            let forwarder = match engine {
+                Engine::Nft => Forwarder::Nftables,
+                Engine::Ipvs => Forwarder::Ipvs,
             };
             let adverts = Duration::from_millis(adverts.into());
-            Keepalived { adverts, way, behind }.start(lab.hosts(), &servers, PORTS)?
+            Keepalived { adverts, method, forwarder }.start(lab.hosts(), &servers, PORTS)?
         }
         Directors::Onemac { .. } => {
             lab.start_agents()?;
@@ -277,16 +291,23 @@ fn cut(options: &Options, way: Way, directors: Directors) -> Result<Cut> {
         }
     };
 
-    let pace = if engine == Engine::Ipvs { PACE } else { 1 };
-    let asking = Clients::start(lab.clients(), numbered::Load { every: ASKING.every * pace, ..ASKING })?;
-    let usual = Load::of(connections);
-    let load = Load { only_v4: true, addresses: 250, patience: LIVES, every: usual.every * pace, ..usual };
-    let crowd = Crowd::open_with(lab.clients(), load)?;
+    let pace = if engine == Engine::Ipvs { EMULATION_SLOWDOWN } else { 1 };
+    let asking =
+        Clients::start(lab.clients(), numbered::Load { interval: QUERY_LOAD.interval * pace, ..QUERY_LOAD })?;
+    let usual = Load::with_connections(connections);
+    let load = Load {
+        only_v4: true,
+        addresses: 250,
+        stall_timeout: RECOVERY_TIMEOUT,
+        interval: usual.interval * pace,
+        ..usual
+    };
+    let crowd = ConnectionPool::open_with(lab.clients(), load)?;
     if engine == Engine::Ipvs {
-        sleep(TOLD);
+        sleep(SYNC_DELAY);
     }
     let served =
-        |since| lab.wait_until("every client is served", PATIENCE, || Ok(asking.all_answered_since(since)));
+        |since| lab.wait_until("every client is served", TIMEOUT, || Ok(asking.all_answered_since(since)));
     served(Instant::now())?;
     if matches!(directors, Directors::Onemac { .. }) {
         // On a busy machine, a director may have released its slices in the meantime.
@@ -300,21 +321,21 @@ fn cut(options: &Options, way: Way, directors: Directors) -> Result<Cut> {
     let cut = Instant::now();
     lab.host(1).power_off()?;
     // Wait before checking, because the clients may not have noticed the failure until the host counts as down.
-    sleep(NOTICED);
+    sleep(OUTAGE_THRESHOLD);
     served(Instant::now())?;
     let healed = Instant::now();
     // A connection that has not recovered by the deadline is reported as stalled.
-    let _ = poll_until(2 * LIVES, || {
-        Ok(crowd.connections().iter().all(|one| one.ended.is_some() || one.waits < NOTICED))
+    let _ = poll_until(2 * RECOVERY_TIMEOUT, || {
+        Ok(crowd.connections().iter().all(|one| one.ended.is_some() || one.current_wait < OUTAGE_THRESHOLD))
     });
     let (of_dead_server, others): (Vec<_>, Vec<_>) =
-        crowd.connections().into_iter().partition(|one| one.host == Some(DYING));
-    let silences = asking.stop()?.silences(cut, healed, NOTICED);
+        crowd.connections().into_iter().partition(|one| one.host == Some(FAILING_SERVER));
+    let silences = asking.stop()?.outages(cut, healed, OUTAGE_THRESHOLD);
     let mut noticed: Vec<_> = silences.iter().map(|(silence, _)| silence.client).collect();
     noticed.sort_unstable();
     noticed.dedup();
-    Ok(Cut {
-        lost: others.iter().filter(|one| one.ended.is_some() || one.waits > LIVES).count(),
+    Ok(PowerCutResult {
+        lost: others.iter().filter(|one| one.ended.is_some() || one.current_wait > RECOVERY_TIMEOUT).count(),
         of_dead_server: of_dead_server.len(),
         noticed: noticed.len(),
         outage_ms: silences.iter().map(|(silence, _)| silence.length.as_millis()).max().unwrap_or_default(),
@@ -331,30 +352,33 @@ fn change(lab: &Lab, servers: &[RealServer]) -> Result<()> {
         let arguments = [&["backend", command, &server][..], weight.as_slice(), &["--service", "lasting"]];
         let done = lab.host(host).onemac(&arguments.concat())?;
         ensure!(done.code == 0, "{done:?}");
-        sleep(BETWEEN);
+        sleep(CHANGE_INTERVAL);
     }
-    lab.switch().netns().ip(&format!("link set s{DYING} down"))?;
-    sleep(BETWEEN);
+    lab.switch().netns().ip(&format!("link set s{FAILING_SERVER} down"))?;
+    sleep(CHANGE_INTERVAL);
     Ok(())
 }
 
-fn plan(engine: Engine, way: Way, directors: Directors, servers: u8) -> Plan {
-    let mut plan = Plan { gossip_network: way != Way::Direct || engine == Engine::Ipvs, ..Plan::hosts(2) };
+fn plan(engine: Engine, way: ForwardingMethod, directors: Directors, servers: u8) -> Plan {
+    let mut plan =
+        Plan { gossip_network: way != ForwardingMethod::Direct || engine == Engine::Ipvs, ..Plan::hosts(2) };
     let mut by = "mh";
     if let Directors::Onemac { heartbeat, lease, scheduler, sync } = directors {
-        (plan.definition.heartbeat, plan.definition.lease) =
+        (plan.config.heartbeat, plan.config.lease) =
             (Some(format!("{heartbeat}ms")), Some(format!("{lease}ms")));
         if sync {
-            plan.definition.more = "sync: { interface: eth1, id: 7 }\n".to_owned();
+            plan.config.more = "sync: { interface: eth1, id: 7 }\n".to_owned();
         }
         by = scheduler;
     }
-    plan.definition.vips = vec![addr::VIP4.into()];
+    plan.config.vips = vec![addr::VIP4.into()];
     let (method, network) = match way {
-        Way::Direct => ("method: direct", "192.0.2"),
-        Way::Tunnel => ("method: tunnel", "192.0.2"),
-        Way::Gateway => ("method: nat, gateway: { address: 10.77.0.254, interface: eth1 }", "10.77.0"),
-        Way::Masqueraded => ("method: nat, snat: true", "10.77.0"),
+        ForwardingMethod::Direct => ("method: direct", "192.0.2"),
+        ForwardingMethod::Tunnel => ("method: tunnel", "192.0.2"),
+        ForwardingMethod::Gateway => {
+            ("method: nat, gateway: { address: 10.77.0.254, interface: eth1 }", "10.77.0")
+        }
+        ForwardingMethod::Masqueraded => ("method: nat, snat: true", "10.77.0"),
     };
     let servers: Vec<String> =
         (1..=servers).map(|number| format!("{{ address: {network}.{} }}", 150 + number)).collect();
@@ -366,7 +390,7 @@ fn plan(engine: Engine, way: Way, directors: Directors, servers: u8) -> Plan {
             servers.join(", ")
         )
     };
-    plan.definition.more +=
+    plan.config.more +=
         &format!("services:\n{}{}", service("asking", 7007, "udp"), service("lasting", 7008, "tcp"));
     plan
 }
@@ -383,5 +407,5 @@ fn wait_healthy(lab: &Lab) -> Result<()> {
         }
         Ok(true)
     };
-    lab.wait_until("the servers to be healthy", PATIENCE, healthy).map(drop)
+    lab.wait_until("the servers to be healthy", TIMEOUT, healthy).map(drop)
 }

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use onemac_test_env::flood::{Flood, in_turn, kinds};
+use onemac_test_env::flood::{Flood, interleave, kinds};
 use onemac_test_env::numbered::{Clients, Load};
-use onemac_test_env::watch::Usage;
-use onemac_test_env::{Host, Lab, Plan, Surroundings};
+use onemac_test_env::watch::CpuUsage;
+use onemac_test_env::{AgentOptions, Host, Lab, Plan};
 use onemac_testkit::{progress, say};
 
-const LOAD: Load = Load { v4: 25, v6: 25, every: Duration::from_millis(100) };
+const LOAD: Load = Load { v4: 25, v6: 25, interval: Duration::from_millis(100) };
 
 /// Measures the CPU time that an agent spends on junk, forged and replayed datagrams. No lease may expire.
 #[derive(Args)]
@@ -34,10 +34,10 @@ pub fn run(options: Options) -> Result<()> {
     lab.start_agents()?;
     lab.wait_settled()?;
     let victim = lab.host(1);
-    let kinds = kinds(&lab, victim, Surroundings::default(), lab.host(2))?;
+    let kinds = kinds(&lab, victim, AgentOptions::default(), lab.host(2))?;
     let (names, mut frames): (Vec<_>, Vec<_>) =
         kinds.into_iter().map(|kind| (kind.name, kind.frames)).unzip();
-    frames.push(in_turn(&frames));
+    frames.push(interleave(&frames));
     frames.insert(0, Vec::new());
     let names = ["none"].into_iter().chain(names).chain(["all kinds mixed"]);
 
@@ -48,13 +48,13 @@ pub fn run(options: Options) -> Result<()> {
     );
     for (name, frames) in names.zip(frames) {
         let clients = Clients::start(lab.clients(), LOAD)?;
-        let (ran, dropped, began) = (Usage::of_agent(victim)?.ran, drops(victim)?, Instant::now());
+        let (ran, dropped, began) = (CpuUsage::for_agent(victim)?.ran, drops(victim)?, Instant::now());
         let flood = Flood::start(lab.neighbour(), frames, rate)?;
-        progress::pass(name, span);
-        let share = (Usage::of_agent(victim)?.ran - ran).as_secs_f64() / began.elapsed().as_secs_f64();
+        progress::sleep_with_progress(name, span);
+        let share = (CpuUsage::for_agent(victim)?.ran - ran).as_secs_f64() / began.elapsed().as_secs_f64();
         let sent = flood.stop()?;
         let results = clients.stop()?;
-        results.ensure_never_twice(name)?;
+        results.ensure_no_duplicates(name)?;
         say!(
             "| {name} | {sent} | {share:.3} | {} | {} of {} | {} |",
             drops(victim)? - dropped,

@@ -9,21 +9,21 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use onemac_test_env::forwarding::{End, Kind, make_ends, take_turns, time_requests};
+use onemac_test_env::forwarding::{Sink, TrafficKind, create_sinks, measure_rounds, time_requests};
 use onemac_test_env::frames::mac;
 use onemac_test_env::{Lab, Plan, RealServer, Server, addr, client_v4, connect_from, median};
 use onemac_testkit::frames::{ACK, ethernet_ip, tcp_packet, udp_packet};
 use onemac_testkit::{progress, say};
 
 const CLIENTS: u16 = 64;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Target for the cost of `direct` relative to `nat`.
 const GOAL: f64 = 0.7;
 /// Service port for each forwarding method.
 const DIRECT: u16 = 5300;
 const NAT: u16 = 5301;
 /// Address of the director that uses hand-written rules.
-const BY_HAND: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 60);
+const MANUAL_DIRECTOR: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 60);
 
 /// Measures the cost of forwarding a packet with the `direct` and `nat` methods, and the request rate through each.
 #[derive(Args)]
@@ -53,9 +53,9 @@ pub fn run(options: Options) -> Result<()> {
 fn requests(options: &Options) -> Result<()> {
     let lab = Lab::build(&plan("method: nat, snat: true", "192.0.2.151", ""))?;
     let (server, by_hand) = (RealServer::start(&lab, 1)?, RealServer::start(&lab, 2)?);
-    server.hold_vips()?;
-    server.netns().ip(&format!("addr add {BY_HAND}/32 dev lo"))?;
-    forward_by_hand(&by_hand, &server)?;
+    server.assign_vips()?;
+    server.netns().ip(&format!("addr add {MANUAL_DIRECTOR}/32 dev lo"))?;
+    set_up_manual_director(&by_hand, &server)?;
     // A hardware switch floods frames for free, but this bridge would charge each copy to the sending thread.
     for port in ["lan", "s1", "s2"] {
         lab.switch().netns().ip(&format!("link set {port} type bridge_slave flood off"))?;
@@ -66,9 +66,9 @@ fn requests(options: &Options) -> Result<()> {
     lab.wait_settled()?;
     let ways = [
         ("no director", (server.v4(), DIRECT).into(), &direct),
-        ("direct, plain nft", (BY_HAND, DIRECT).into(), &direct),
+        ("direct, plain nft", (MANUAL_DIRECTOR, DIRECT).into(), &direct),
         ("direct, onemac", (addr::VIP4, DIRECT).into(), &direct),
-        ("nat with snat, plain nft", (BY_HAND, NAT).into(), &nat),
+        ("nat with snat, plain nft", (MANUAL_DIRECTOR, NAT).into(), &nat),
         ("nat with snat, onemac", (addr::VIP4, NAT).into(), &nat),
     ];
     let ends = ways.map(|(_, at, listener)| (at, listener));
@@ -86,19 +86,19 @@ fn requests(options: &Options) -> Result<()> {
 
 /// Turns a machine into a director with a minimal ruleset: one server, no slices, no lease, and no connection tracking
 /// for `direct`.
-fn forward_by_hand(director: &RealServer, server: &RealServer) -> Result<()> {
+fn set_up_manual_director(director: &RealServer, server: &RealServer) -> Result<()> {
     let (own, mac, to) = (director.mac(), server.mac(), server.v4());
     let rules = format!(
         "table netdev by_hand {{
             chain in {{ type filter hook ingress device eth0 priority 0;
-                ip daddr {BY_HAND} tcp dport {DIRECT} ether daddr set {mac} ether saddr set {own} fwd to eth0; }}
+                ip daddr {MANUAL_DIRECTOR} tcp dport {DIRECT} ether daddr set {mac} ether saddr set {own} fwd to eth0; }}
         }}
         table ip by_hand {{
-            chain in {{ type nat hook prerouting priority dstnat; ip daddr {BY_HAND} tcp dport {NAT} dnat to {to}; }}
+            chain in {{ type nat hook prerouting priority dstnat; ip daddr {MANUAL_DIRECTOR} tcp dport {NAT} dnat to {to}; }}
             chain out {{ type nat hook postrouting priority srcnat; ct status dnat masquerade; }}
         }}"
     );
-    director.netns().ip(&format!("addr add {BY_HAND}/32 dev eth0"))?;
+    director.netns().ip(&format!("addr add {MANUAL_DIRECTOR}/32 dev eth0"))?;
     director.netns().sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv4.conf.all.rp_filter", "2")])?;
     director.netns().run("nft", &[&rules]).map(drop)
 }
@@ -107,21 +107,21 @@ fn forward_by_hand(director: &RealServer, server: &RealServer) -> Result<()> {
 fn packets(options: &Options) -> Result<()> {
     let gateway = "method: nat, gateway: { address: 10.77.0.254, interface: eth1 }";
     let lab = Lab::build(&plan(gateway, "10.77.0.152", "check: { type: tcp },"))?;
-    let servers = [RealServer::start(&lab, 1)?, RealServer::start_behind(&lab, 2)?];
-    servers[0].hold_vips()?;
+    let servers = [RealServer::start(&lab, 1)?, RealServer::start_behind_directors(&lab, 2)?];
+    servers[0].assign_vips()?;
     let _direct = Server::start(servers[0].netns(), "s1", &[addr::VIP4.into(), servers[0].v4()], DIRECT)?;
     let _nat = Server::start(servers[1].netns(), "s2", &[servers[1].v4()], NAT)?;
     lab.start_agents()?;
     lab.wait_settled()?;
     // The synthetic segments do not have the sequence numbers of the real connections.
     lab.host(1).netns().sysctl(&[("net.netfilter.nf_conntrack_tcp_be_liberal", "1")])?;
-    let connections = [DIRECT, NAT].map(|port| connected(&lab, port));
+    let connections = [DIRECT, NAT].map(|port| open_connections(&lab, port));
     let [direct, nat] = connections;
     let (direct, nat) = (direct?, nat?);
 
     let switch = lab.switch().netns();
-    make_ends(switch, &ends(&servers))?;
-    let kind = |name, port: &str, end, frames| Kind::new(switch, name, port, end, frames);
+    create_sinks(switch, &sinks(&servers))?;
+    let kind = |name, port: &str, end, frames| TrafficKind::new(switch, name, port, end, frames);
     let port = lab.host(1).port();
     let mut kinds = [
         kind("baseline (send and drop)", "bare0", "bare", segments(&direct, DIRECT)?)?,
@@ -130,22 +130,27 @@ fn packets(options: &Options) -> Result<()> {
         kind("direct, UDP", &port, "direct", datagrams(DIRECT))?,
         kind("nat, UDP", &port, "nat", datagrams(NAT))?,
     ];
-    take_turns(switch, &mut kinds, options.rounds.into(), options.frames)?;
-    tell(&kinds, options.quick)
+    measure_rounds(switch, &mut kinds, options.rounds.into(), options.frames)?;
+    print_results(&kinds, options.quick)
 }
 
-fn tell(kinds: &[Kind; 5], quick: bool) -> Result<()> {
+fn print_results(kinds: &[TrafficKind; 5], quick: bool) -> Result<()> {
     let [bare, rest @ ..] = kinds;
     say!("{:<28}{:>14}{:>20}", "", "ns per packet", "forwarding only");
     say!("{:<28}{:>14.0}", bare.name, median(bare.ns.clone()));
     for kind in rest {
-        say!("{:<28}{:>14.0}{:>20.0}", kind.name, median(kind.ns.clone()), median(kind.forwarding(bare)));
+        say!(
+            "{:<28}{:>14.0}{:>20.0}",
+            kind.name,
+            median(kind.ns.clone()),
+            median(kind.forwarding_cost(bare))
+        );
     }
     let mut missed = false;
     for (what, direct, nat) in [("TCP", &rest[0], &rest[1]), ("UDP", &rest[2], &rest[3])] {
         let ratio =
             |direct: Vec<f64>, nat: Vec<f64>| median(direct.iter().zip(nat).map(|(d, n)| d / n).collect());
-        let net = ratio(direct.forwarding(bare), nat.forwarding(bare));
+        let net = ratio(direct.forwarding_cost(bare), nat.forwarding_cost(bare));
         let whole = ratio(direct.ns.clone(), nat.ns.clone());
         say!(
             "{what}: direct costs {net:.2} times as much as nat (target {GOAL}), or {whole:.2} including the sender"
@@ -162,14 +167,14 @@ fn tell(kinds: &[Kind; 5], quick: bool) -> Result<()> {
 /// `behind` is the address of its real server.
 fn plan(nat: &str, behind: &str, check: &str) -> Plan {
     let mut plan = Plan { gossip_network: true, ..Plan::hosts(1).lease("2s") };
-    plan.definition.vips = vec![addr::VIP4.into()];
+    plan.config.vips = vec![addr::VIP4.into()];
     let service = |name: &str, port: u16, method: &str, server: &str| {
         format!(
             "  - {{ name: {name}, ports: [{port}], protocols: [udp, tcp], backends: {{ engine: nft, {method}, \
              {check} servers: [{{ address: {server} }}] }} }}\n"
         )
     };
-    plan.definition.more = format!(
+    plan.config.more = format!(
         "services:\n{}{}",
         service("direct", DIRECT, "method: direct", "192.0.2.151"),
         service("nat", NAT, nat, behind)
@@ -178,11 +183,11 @@ fn plan(nat: &str, behind: &str, check: &str) -> Plan {
 }
 
 /// Opens one connection per client, so that the rules track each connection from its first packet.
-fn connected(lab: &Lab, port: u16) -> Result<Vec<TcpStream>> {
+fn open_connections(lab: &Lab, port: u16) -> Result<Vec<TcpStream>> {
     let vip = SocketAddr::new(addr::VIP4.into(), port);
     let mut all = Vec::new();
     for client in client_v4(CLIENTS) {
-        lab.wait_until("a connection", PATIENCE, || {
+        lab.wait_until("a connection", TIMEOUT, || {
             all.push(lab.clients().within(|| connect_from(client, vip, Duration::from_secs(2)))?);
             Ok(true)
         })?;
@@ -208,8 +213,8 @@ fn datagrams(port: u16) -> Vec<Vec<u8>> {
 
 /// Returns sinks that drop the packets forwarded to each real server at the host's switch port. The agent's health
 /// checks still get through.
-fn ends(servers: &[RealServer; 2]) -> [End; 2] {
-    let end = |name: &str, port: &str, server: &RealServer| End {
+fn sinks(servers: &[RealServer; 2]) -> [Sink; 2] {
+    let end = |name: &str, port: &str, server: &RealServer| Sink {
         name: name.into(),
         port: port.into(),
         frames: format!("ether daddr {} ip saddr 198.18.0.0/22", server.mac()),

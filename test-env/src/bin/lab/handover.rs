@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use onemac_test_env::faults::FAULTS;
-use onemac_test_env::numbered::{Clients, Load, Silence};
+use onemac_test_env::numbered::{Clients, Load, Outage};
 use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
@@ -17,15 +17,15 @@ use serde::Serialize;
 /// Number of hosts in the cluster.
 const HOSTS: u8 = 4;
 /// A few clients with a short query interval, so that gaps are measured with a resolution of 5 ms.
-const LOAD: Load = Load { v4: 32, v6: 32, every: Duration::from_millis(5) };
+const LOAD: Load = Load { v4: 32, v6: 32, interval: Duration::from_millis(5) };
 /// Quiet period before and after each handover.
-const CALM: Duration = Duration::from_millis(400);
+const QUIET_PERIOD: Duration = Duration::from_millis(400);
 /// Targets for the longest outage of any client: the median and the worst case over all handovers.
 const GOAL_MEDIAN_MS: f64 = 20.0;
 const GOAL_WORST_MS: f64 = 60.0;
 
 #[derive(Serialize)]
-struct Figures {
+struct Measurements {
     /// `leave` or `join`.
     moved: &'static str,
     /// The longest outage of any client in each handover, sorted.
@@ -96,19 +96,19 @@ pub fn run(options: Options) -> Result<()> {
 }
 
 /// Makes each host in turn leave and rejoin, and measures every handover separately.
-fn measure(runs: usize, verbose: bool) -> Result<[Figures; 2]> {
+fn measure(runs: usize, verbose: bool) -> Result<[Measurements; 2]> {
     let lab = Lab::build(&Plan::hosts(HOSTS))?;
     lab.start_responders()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     // Warm up first, because neighbour resolution delays the first packets.
     let warm = Clients::start(lab.clients(), LOAD)?;
-    sleep(CALM * 5);
+    sleep(QUIET_PERIOD * 5);
     warm.stop()?;
-    let mut leaves = Moves::new("leave");
-    let mut joins = Moves::new("join");
+    let mut leaves = HandoverStats::new("leave");
+    let mut joins = HandoverStats::new("join");
     for run in 0..runs {
-        progress::part("move", run + 1, runs);
+        progress::set_stage("move", run + 1, runs);
         let number = 1 + run % usize::from(HOSTS);
         let host = lab.host(number);
         // Start each handover at a different phase of the heartbeat interval.
@@ -124,18 +124,18 @@ fn measure(runs: usize, verbose: bool) -> Result<[Figures; 2]> {
             lab.wait_until("the new host serves", Duration::from_secs(60), served).map(drop)
         })?;
     }
-    Ok([leaves.figures(), joins.figures()])
+    Ok([leaves.into_measurements(), joins.into_measurements()])
 }
 
-struct Moves {
+struct HandoverStats {
     moved: &'static str,
-    silences: Vec<Silence>,
+    silences: Vec<Outage>,
     calm: Duration,
     lost: usize,
     twice: usize,
 }
 
-impl Moves {
+impl HandoverStats {
     fn new(moved: &'static str) -> Self {
         Self { moved, silences: Vec::new(), calm: Duration::ZERO, lost: 0, twice: 0 }
     }
@@ -146,28 +146,28 @@ impl Moves {
         let served = || Ok(clients.all_answered_since(started));
         lab.wait_until("every client is served", Duration::from_secs(60), served)?;
         let calm = Instant::now();
-        sleep(CALM);
+        sleep(QUIET_PERIOD);
         let moved = Instant::now();
         act(&clients)?;
-        sleep(CALM);
+        sleep(QUIET_PERIOD);
         let ended = Instant::now();
         let results = clients.stop()?;
         // Do this only after the measurement, because the processes that query the hosts' status would disturb the
         // clients.
         lab.wait_settled()?;
-        let silence = results.longest_silence(moved, ended).context("no clients")?;
-        let undisturbed = results.longest_silence(calm, moved).context("no clients")?;
+        let silence = results.longest_outage(moved, ended).context("no clients")?;
+        let undisturbed = results.longest_outage(calm, moved).context("no clients")?;
         if verbose {
             say!(
                 "{}: {:.1} ms from {:.6} s on, for {}; before {:.1} ms",
                 self.moved,
                 ms(silence.length),
-                results.unix(silence.from).as_secs_f64() % 60.0,
+                results.unix_time(silence.from).as_secs_f64() % 60.0,
                 silence.client,
                 ms(undisturbed.length)
             );
-            for (silence, host) in results.silences(moved, ended, Duration::from_millis(20)) {
-                let at = results.unix(silence.from).as_secs_f64() % 60.0;
+            for (silence, host) in results.outages(moved, ended, Duration::from_millis(20)) {
+                let at = results.unix_time(silence.from).as_secs_f64() % 60.0;
                 say!("  {} {:?} from {at:.6} s until h{}", silence.client, silence.length, host.unwrap_or(0));
             }
             for host in lab.hosts().iter().filter(|_| ms(silence.length) > GOAL_MEDIAN_MS) {
@@ -177,15 +177,15 @@ impl Moves {
         self.calm = self.calm.max(undisturbed.length);
         self.silences.push(silence);
         self.lost += results.lost();
-        self.twice += results.twice().len();
+        self.twice += results.duplicates().len();
         Ok(())
     }
 
-    fn figures(mut self) -> Figures {
+    fn into_measurements(mut self) -> Measurements {
         self.silences.sort_unstable();
         let silence_ms: Vec<f64> = self.silences.iter().map(|silence| ms(silence.length)).collect();
         let count = silence_ms.len();
-        Figures {
+        Measurements {
             moved: self.moved,
             median_ms: (silence_ms[(count - 1) / 2] + silence_ms[count / 2]) / 2.0,
             worst_ms: silence_ms[count - 1],
@@ -207,8 +207,8 @@ fn measure_faults(only: &str, json: bool, verbose: bool) -> Result<()> {
         say!("{:<55} {:>9} {:>8} {:>6} {:>5}", "fault", "outage", "sent", "lost", "dups");
     }
     for fault in FAULTS.iter().filter(|fault| fault.name.contains(only)) {
-        progress::tell(fault.name);
-        let outcome = fault.run_and(|lab| {
+        progress::set_message(fault.name);
+        let outcome = fault.run_and_inspect(|lab| {
             for host in lab.hosts().iter().filter(|_| verbose) {
                 say!("{}:\n{}", host.name(), host.agent_log(80));
             }
@@ -221,7 +221,7 @@ fn measure_faults(only: &str, json: bool, verbose: bool) -> Result<()> {
             );
         }
         let silence_ms = ms(outcome.silence.length);
-        let (name, sent, lost, twice) = (fault.name, outcome.sent, outcome.lost, outcome.twice);
+        let (name, sent, lost, twice) = (fault.name, outcome.sent, outcome.lost, outcome.duplicates);
         if json {
             let line = serde_json::json!({
                 "fault": name, "silence_ms": silence_ms, "sent": sent, "lost": lost, "answered_twice": twice

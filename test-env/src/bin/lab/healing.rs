@@ -14,7 +14,7 @@ use serde::Serialize;
 
 /// Number of clients per address family, and the interval between a client's queries.
 const CLIENTS: u16 = 100;
-const EVERY: Duration = Duration::from_millis(50);
+const QUERY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A timing configuration and the target for its median failover time.
 struct Timing {
@@ -29,7 +29,7 @@ const TIMINGS: [Timing; 2] = [
 ];
 
 #[derive(Serialize)]
-struct Figures {
+struct Measurements {
     heartbeat_ms: u32,
     lease_ms: u32,
     goal_ms: u128,
@@ -87,30 +87,30 @@ pub fn run(options: Options) -> Result<()> {
 }
 
 /// Cuts the power of each host in turn, waiting for all hosts to serve again between cuts.
-fn measure(timing: &Timing, runs: usize, second: bool) -> Result<Figures> {
+fn measure(timing: &Timing, runs: usize, second: bool) -> Result<Measurements> {
     let hosts = if second { 3 } else { 4 };
     let mut plan = Plan::hosts(hosts);
-    plan.definition.heartbeat = Some(format!("{}ms", timing.heartbeat_ms));
-    plan.definition.lease = Some(format!("{}ms", timing.lease_ms));
+    plan.config.heartbeat = Some(format!("{}ms", timing.heartbeat_ms));
+    plan.config.lease = Some(format!("{}ms", timing.lease_ms));
     let lab = Lab::start(&plan)?;
     let prober = Prober::new(lab.clients(), CLIENTS, CLIENTS);
     let (mut healing_ms, mut answered_twice) = (Vec::new(), 0);
     for run in 0..runs {
-        progress::part("power failure", run + 1, runs);
+        progress::set_stage("power failure", run + 1, runs);
         let [victim, first] = [run, run + 1].map(|number| lab.host(1 + number % usize::from(hosts)));
         if second {
             first.power_off()?;
             lab.wait_settled()?;
         }
-        let watch = prober.watch(EVERY)?;
+        let watch = prober.watch(QUERY_INTERVAL)?;
         // Cut the power at a different phase of the heartbeat interval in each run.
-        std::thread::sleep(EVERY * 6 + Duration::from_millis(7 * run as u64));
+        std::thread::sleep(QUERY_INTERVAL * 6 + Duration::from_millis(7 * run as u64));
         let cut = Instant::now();
         victim.power_off()?;
         lab.wait_settled()?;
-        std::thread::sleep(EVERY * 10);
+        std::thread::sleep(QUERY_INTERVAL * 10);
         let log = watch.stop()?;
-        let (healed, _) = log.healed(cut).context("some clients were never served again")?;
+        let (healed, _) = log.recovery_time(cut).context("some clients were never served again")?;
         healing_ms.push(healed.as_millis());
         answered_twice += log.duplicates().len();
         victim.power_on()?;
@@ -120,7 +120,7 @@ fn measure(timing: &Timing, runs: usize, second: bool) -> Result<Figures> {
         lab.wait_settled()?;
     }
     healing_ms.sort_unstable();
-    Ok(Figures {
+    Ok(Measurements {
         heartbeat_ms: timing.heartbeat_ms,
         lease_ms: timing.lease_ms,
         goal_ms: timing.goal.as_millis(),

@@ -26,8 +26,8 @@ const JITTER: f64 = 1.1;
 const VIEW_CHANGE: Duration = Duration::from_millis(100);
 /// Query rate as a fraction of the maximum rate. It leaves CPU time for the health checks, the agents and the crash
 /// itself.
-const SHARE_OF_HIGHEST: f64 = 0.75;
-const PATIENCE: Duration = Duration::from_secs(60);
+const LOAD_FRACTION: f64 = 0.75;
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Measures the queries lost when one of four DNS servers crashes, and the query rate of four hosts compared with one.
 #[derive(Args)]
@@ -44,7 +44,7 @@ pub struct Options {
 }
 
 #[derive(Serialize)]
-struct Sharing {
+struct RateComparison {
     /// Queries per second, as the median over all rounds.
     four_hosts: f64,
     one_host: f64,
@@ -53,12 +53,12 @@ struct Sharing {
 }
 
 #[derive(Serialize)]
-struct Deaths {
+struct CrashSummary {
     per_second: u32,
     /// Number of queries lost during an equally long run without a crash.
     lost_calm: u64,
     /// Results of each crash.
-    deaths: Vec<Death>,
+    deaths: Vec<CrashResult>,
     /// Additional queries lost in a crash, as a fraction of the allowed loss. This field is the median and the next is
     /// the worst case.
     ratio: f64,
@@ -66,7 +66,7 @@ struct Deaths {
 }
 
 #[derive(Serialize)]
-struct Death {
+struct CrashResult {
     lost: u64,
     /// Fraction of the clients that the host was serving.
     share: f64,
@@ -80,8 +80,8 @@ pub fn run(options: Options) -> Result<()> {
     let runs = if quick { 1 } else { usize::from(runs) };
     let span = Duration::from_secs(if quick { 1 } else { 4 });
     let four = start(HOSTS)?;
-    let sharing = share(&four, &start(1)?, runs, span)?;
-    let deaths = die(&four, runs, sharing.four_hosts * SHARE_OF_HIGHEST, span)?;
+    let sharing = compare_rates(&four, &start(1)?, runs, span)?;
+    let deaths = measure_crashes(&four, runs, sharing.four_hosts * LOAD_FRACTION, span)?;
     if json {
         say!("{}\n{}", serde_json::to_string(&sharing)?, serde_json::to_string(&deaths)?);
     } else {
@@ -100,7 +100,7 @@ pub fn run(options: Options) -> Result<()> {
             deaths.ratio,
             deaths.worst
         );
-        for Death { lost, share, allowed } in &deaths.deaths {
+        for CrashResult { lost, share, allowed } in &deaths.deaths {
             say!("  {lost} lost, {allowed:.0} allowed; the host had {:.1} % of the clients", share * 100.0);
         }
     }
@@ -119,19 +119,19 @@ fn start(hosts: u8) -> Result<Lab> {
     let check = format!(
         "type: dns, query: example.org, record: TXT, interval: {interval}ms, timeout: {interval}ms, fall: {FALL}, rise: 2"
     );
-    plan.definition.more =
+    plan.config.more =
         format!("services:\n  - {{ name: dns, ports: [53], protocols: [udp, tcp], check: {{ {check} }} }}\n");
     let lab = Lab::start(&plan)?;
-    wait_even(&lab)?;
+    wait_all_healthy(&lab)?;
     Ok(lab)
 }
 
 /// Measures both clusters in each round, alternating which one goes first.
-fn share(four: &Lab, one: &Lab, runs: usize, span: Duration) -> Result<Sharing> {
-    let flat_out = |lab: &Lab| load(Dnsperf::start_flat_out(lab)?, span, || Ok(()))?.per_second();
+fn compare_rates(four: &Lab, one: &Lab, runs: usize, span: Duration) -> Result<RateComparison> {
+    let flat_out = |lab: &Lab| load(Dnsperf::start_unthrottled(lab)?, span, || Ok(()))?.per_second();
     let (mut fours, mut ones, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
     for run in 0..runs {
-        progress::part("comparison", run + 1, runs);
+        progress::set_stage("comparison", run + 1, runs);
         let (of_four, of_one) = if run % 2 == 0 {
             let of_four = flat_out(four)?;
             (of_four, flat_out(one)?)
@@ -143,20 +143,20 @@ fn share(four: &Lab, one: &Lab, runs: usize, span: Duration) -> Result<Sharing> 
         ones.push(of_one);
         ratios.push(of_one / of_four);
     }
-    Ok(Sharing { four_hosts: median(fours), one_host: median(ones), ratio: median(ratios) })
+    Ok(RateComparison { four_hosts: median(fours), one_host: median(ones), ratio: median(ratios) })
 }
 
 /// Kills each DNS server in turn under load, and waits each time until the other hosts serve all clients.
-fn die(lab: &Lab, runs: usize, per_second: f64, span: Duration) -> Result<Deaths> {
+fn measure_crashes(lab: &Lab, runs: usize, per_second: f64, span: Duration) -> Result<CrashSummary> {
     let per_second = per_second as u32;
     let lost_calm = load(Dnsperf::start(lab, per_second)?, span, || Ok(()))?.lost;
     let noticed = INTERVAL.mul_f64(JITTER) * FALL + VIEW_CHANGE;
-    let clients = Prober::at(lab.clients(), Dnsperf::clients());
+    let clients = Prober::with_clients(lab.clients(), Dnsperf::clients());
     let mut deaths = Vec::new();
     for run in 0..runs {
-        progress::part("crash", run + 1, runs);
+        progress::set_stage("crash", run + 1, runs);
         let victim = lab.host(1 + run % usize::from(HOSTS));
-        wait_even(lab)?;
+        wait_all_healthy(lab)?;
         // Trigger each crash at a different phase of the check interval.
         sleep(INTERVAL.mul_f64(run as f64 * 0.3 % 1.0));
         let shares = clients.udp()?.shares();
@@ -168,21 +168,21 @@ fn die(lab: &Lab, runs: usize, per_second: f64, span: Duration) -> Result<Deaths
             // measured.
             sleep(noticed);
             let lost_all = || Ok(owned_slices(&victim.status()?)? == 0);
-            lab.wait_until("the others to serve", PATIENCE, lost_all).map(drop)
+            lab.wait_until("the others to serve", TIMEOUT, lost_all).map(drop)
         })?;
         let sent_per_second = counts.sent as f64 / counts.span.as_secs_f64();
-        deaths.push(Death {
+        deaths.push(CrashResult {
             lost: counts.lost,
             share,
             allowed: sent_per_second * share * noticed.as_secs_f64(),
         });
         victim.start_nameserver()?;
     }
-    let ratio = |death: &Death| death.lost.saturating_sub(lost_calm) as f64 / death.allowed;
+    let ratio = |death: &CrashResult| death.lost.saturating_sub(lost_calm) as f64 / death.allowed;
     let ratios: Vec<f64> = deaths.iter().map(ratio).collect();
     let ratio = median(ratios.clone());
     let worst = ratios.into_iter().reduce(f64::max).context("no runs")?;
-    Ok(Deaths { per_second, lost_calm, deaths, ratio, worst })
+    Ok(CrashSummary { per_second, lost_calm, deaths, ratio, worst })
 }
 
 /// Counts queries for the whole of `span`, and runs `act` after the first quarter of it.
@@ -194,8 +194,8 @@ fn load(perf: Dnsperf, span: Duration, act: impl FnOnce() -> Result<()>) -> Resu
 }
 
 /// Waits until the cluster has converged and all of its DNS servers are healthy.
-fn wait_even(lab: &Lab) -> Result<()> {
-    lab.wait_until("every host to have its share", PATIENCE, || {
+fn wait_all_healthy(lab: &Lab) -> Result<()> {
+    lab.wait_until("every host to have its share", TIMEOUT, || {
         for host in lab.hosts() {
             let status = host.status()?;
             ensure!(status["view"]["agreed"] == true && status["services"][0]["healthy"] == true, "{status}");

@@ -10,12 +10,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
-use onemac_test_env::flood::{Flood, Recording, Taps, junk};
-use onemac_test_env::hostile::{ForeignRules, Hogs, LogPipe, Pressure, Supervisor, Swapping, write_memory};
+use onemac_test_env::flood::{Flood, Recording, Taps, junk_frames};
+use onemac_test_env::hostile::{
+    CpuHogs, ForeignRules, LogPipe, MemoryPressure, Supervisor, Swapping, write_memory,
+};
 use onemac_test_env::machine::backlog_drops;
 use onemac_test_env::numbered::{Clients, Load};
-use onemac_test_env::watch::{Signs, Stills, Usage, be_nice, log_length, logged_since, mean, percents};
-use onemac_test_env::{Host, Lab, Plan, Surroundings};
+use onemac_test_env::watch::{
+    CpuUsage, ProblemCounts, StallMonitor, cpu_percentages, log_length, logged_since, mean, set_niceness,
+};
+use onemac_test_env::{AgentOptions, Host, Lab, Plan};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
@@ -24,10 +28,10 @@ const CLIENTS: u16 = 50;
 /// Number of the host whose log reader and supervisor stall.
 const VICTIM: usize = 2;
 /// Name of the host whose weight is changed during the run, so that every agent has something to log.
-const MOVED: &str = "h3";
+const REWEIGHTED_HOST: &str = "h3";
 const ADDRESSES: u32 = 5000;
 /// Time limit for each step, long enough for an emulated machine.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Stressor {
@@ -51,7 +55,7 @@ enum Stressor {
 
 impl Stressor {
     /// The default stressors. `swap` is excluded because swapping slows down more than just the agents.
-    const USUAL: [Self; 6] = [Self::Hogs, Self::Memory, Self::Logs, Self::Systemd, Self::Junk, Self::Rules];
+    const DEFAULT: [Self; 6] = [Self::Hogs, Self::Memory, Self::Logs, Self::Systemd, Self::Junk, Self::Rules];
 }
 
 /// Runs a cluster with default timing on an overloaded machine. No lease may expire, and no query may be lost or duplicated.
@@ -64,7 +68,7 @@ pub struct Options {
     #[arg(long)]
     quick: bool,
     /// Apply these stressors together.
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Stressor::USUAL)]
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Stressor::DEFAULT)]
     only: Vec<Stressor>,
     /// Apply one stressor at a time, each in a new lab.
     #[arg(long)]
@@ -90,16 +94,19 @@ pub struct Options {
 }
 
 #[derive(Debug, Default, Serialize)]
-struct Figures {
-    evils: Vec<String>,
+struct Measurements {
+    #[serde(rename = "evils")]
+    stressors: Vec<String>,
     seconds: f64,
     /// This field and the next three are totals over the logs of all hosts.
     false_deaths: usize,
     false_yields: usize,
-    leases_lapsed: usize,
+    #[serde(rename = "leases_lapsed")]
+    leases_expired: usize,
     stalls: usize,
     /// Number of agents that rejoined. It is derived from the hosts' incarnations, because a stalled log loses lines.
-    begun_anew: usize,
+    #[serde(rename = "begun_anew")]
+    rejoined: usize,
     sent: usize,
     lost: usize,
     answered_twice: usize,
@@ -122,14 +129,14 @@ struct Figures {
     notes: Vec<String>,
 }
 
-impl Figures {
-    fn is_good(&self) -> bool {
+impl Measurements {
+    fn meets_targets(&self) -> bool {
         [
             self.false_deaths,
             self.false_yields,
-            self.leases_lapsed,
+            self.leases_expired,
             self.stalls,
-            self.begun_anew,
+            self.rejoined,
             self.lost,
             self.answered_twice,
         ] == [0; 7]
@@ -138,19 +145,19 @@ impl Figures {
     }
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for Measurements {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let evils = if self.evils.is_empty() { "calm".to_owned() } else { self.evils.join("+") };
+        let evils = if self.stressors.is_empty() { "calm".to_owned() } else { self.stressors.join("+") };
         writeln!(
             out,
             "{evils}, {:.0} s: {} leases expired, {} hosts wrongly declared down, {} needless releases, {} stalls, \
              {} hosts rejoined, {} of {} queries lost, {} duplicate replies (target 0 for each); final state: {}",
             self.seconds,
-            self.leases_lapsed,
+            self.leases_expired,
             self.false_deaths,
             self.false_yields,
             self.stalls,
-            self.begun_anew,
+            self.rejoined,
             self.lost,
             self.sent,
             self.answered_twice,
@@ -184,7 +191,7 @@ pub fn run(options: Options) -> Result<ExitCode> {
     let mut good = true;
     for evils in rounds {
         let figures = measure(&options, &evils)?;
-        good &= figures.is_good();
+        good &= figures.meets_targets();
         match options.json {
             true => say!("{}", serde_json::to_string(&figures)?),
             false => say!("{figures}"),
@@ -196,65 +203,65 @@ pub fn run(options: Options) -> Result<ExitCode> {
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn named(evils: &[Stressor]) -> Vec<String> {
+fn stressor_names(evils: &[Stressor]) -> Vec<String> {
     let all = Stressor::value_variants().iter().filter(|evil| evils.contains(evil));
     all.filter_map(|evil| Some(evil.to_possible_value()?.get_name().to_owned())).collect()
 }
 
-fn measure(options: &Options, evils: &[Stressor]) -> Result<Figures> {
+fn measure(options: &Options, evils: &[Stressor]) -> Result<Measurements> {
     let does = |evil: Stressor| evils.contains(&evil);
-    be_nice(0)?;
+    set_niceness(0)?;
     let lab = Lab::build(&Plan::hosts(options.hosts))?;
     lab.start_responders()?;
     let earlier = does(Stressor::Junk).then(|| earlier_run(&lab)).transpose()?;
-    let taps = earlier.is_some().then(|| Taps::set(&lab)).transpose()?;
+    let taps = earlier.is_some().then(|| Taps::start(&lab)).transpose()?;
     let victim = lab.host(VICTIM);
-    let pipe = does(Stressor::Logs).then(|| LogPipe::lay(&victim.agent_log_path())).transpose()?;
+    let pipe = does(Stressor::Logs).then(|| LogPipe::open(&victim.agent_log_path())).transpose()?;
     let supervisor =
         does(Stressor::Systemd).then(|| Supervisor::listen(&victim.dir().join("notify"))).transpose()?;
     for host in lab.hosts() {
-        let mut surroundings = Surroundings::default();
+        let mut surroundings = AgentOptions::default();
         if host.name() == victim.name() {
-            surroundings.errors = pipe.as_ref().map(LogPipe::end).transpose()?.map(Into::into);
+            surroundings.errors = pipe.as_ref().map(LogPipe::write_end).transpose()?.map(Into::into);
             surroundings.environment.extend(supervisor.as_ref().map(Supervisor::environment));
         }
-        host.start_agent_in(surroundings)?;
+        host.start_agent_with(surroundings)?;
     }
-    lab.settles_within(PATIENCE)?;
+    lab.settles_within(TIMEOUT)?;
     // The agents are already running, so the higher priority applies only to the observers and stressors started below.
-    be_nice(-20)?;
+    set_niceness(-20)?;
     let junk =
-        earlier.zip(taps).map(|(earlier, taps)| junk(&lab, &earlier, &taps.recorded()?)).transpose()?;
+        earlier.zip(taps).map(|(earlier, taps)| junk_frames(&lab, &earlier, &taps.finish()?)).transpose()?;
     // Warm up first, because the first packets between machines are lost until their neighbour entries are resolved.
     let started = Instant::now();
-    let load = Load { v4: CLIENTS, v6: CLIENTS, every: Duration::from_millis(options.pause) };
+    let load = Load { v4: CLIENTS, v6: CLIENTS, interval: Duration::from_millis(options.pause) };
     let acquainted = Clients::start(lab.clients(), load)?;
-    lab.wait_until("every client is served", PATIENCE, || Ok(acquainted.all_answered_since(started)))?;
+    lab.wait_until("every client is served", TIMEOUT, || Ok(acquainted.all_answered_since(started)))?;
     acquainted.stop()?;
     let clients = Clients::start(lab.clients(), load)?;
 
     // Skip the lines that were logged during startup.
     let logged = lab.hosts().iter().map(log_length).collect::<Result<Vec<_>>>()?;
     let lives = lab.hosts().iter().map(Host::incarnation).collect::<Result<Vec<_>>>()?;
-    let before = lab.hosts().iter().map(Usage::of_agent).collect::<Result<Vec<_>>>()?;
+    let before = lab.hosts().iter().map(CpuUsage::for_agent).collect::<Result<Vec<_>>>()?;
     let from = Instant::now();
-    let stills = Stills::watch()?;
+    let stills = StallMonitor::start()?;
     let dropped = backlog_drops()?;
     let mut notes = Vec::new();
 
-    let hogs = does(Stressor::Hogs).then(|| Hogs::start(&lab)).transpose()?;
-    let pressure = match does(Stressor::Memory).then(|| Pressure::start(&lab)).transpose() {
+    let hogs = does(Stressor::Hogs).then(|| CpuHogs::start(&lab)).transpose()?;
+    let pressure = match does(Stressor::Memory).then(|| MemoryPressure::start(&lab)).transpose() {
         Ok(pressure) => pressure,
         Err(error) => {
             notes.push(format!("memory: NOT RUN: {error:#}"));
             None
         }
     };
-    notes.extend(pressure.as_ref().map(|pressure| format!("memory: {}", pressure.what)));
+    notes.extend(pressure.as_ref().map(|pressure| format!("memory: {}", pressure.description)));
     let swapping = does(Stressor::Swap).then(|| Swapping::start(&lab)).transpose()?;
     pipe.as_ref().map(LogPipe::stall).transpose()?;
     if let Some(supervisor) = &supervisor {
-        notes.push(format!("systemd: {} messages before it stalled", supervisor.heard()));
+        notes.push(format!("systemd: {} messages before it stalled", supervisor.received()));
         supervisor.stall();
     }
     let flood = junk.map(|frames| Flood::start(lab.neighbour(), frames, options.junk)).transpose()?;
@@ -263,17 +270,21 @@ fn measure(options: &Options, evils: &[Stressor]) -> Result<Figures> {
     let all_loose = Instant::now();
     let span = Duration::from_secs(options.seconds);
     while all_loose.elapsed() < span {
-        progress::tell(format!("measuring, {} s of {}", all_loose.elapsed().as_secs(), span.as_secs()));
+        progress::set_message(format!(
+            "measuring, {} s of {}",
+            all_loose.elapsed().as_secs(),
+            span.as_secs()
+        ));
         sleep(Duration::from_secs(1).min(span.saturating_sub(all_loose.elapsed())));
         if pipe.is_some() {
             // Ignore errors here. An unreachable agent shows up in the results.
             let weight = if orders % 2 == 0 { "2" } else { "1" };
-            let _ = lab.host(1).onemac(&["weight", MOVED, weight]);
+            let _ = lab.host(1).onemac(&["weight", REWEIGHTED_HOST, weight]);
             orders += 1;
         }
     }
 
-    let after = lab.hosts().iter().map(Usage::of_agent).collect::<Result<Vec<_>>>()?;
+    let after = lab.hosts().iter().map(CpuUsage::for_agent).collect::<Result<Vec<_>>>()?;
     let to = Instant::now();
     if let Some(flood) = flood {
         notes.push(format!("junk: {} frames per second", flood.stop()?));
@@ -284,57 +295,57 @@ fn measure(options: &Options, evils: &[Stressor]) -> Result<Figures> {
             "rules: loaded and listed {} times, {} failed{}; slowest load {} ms, slowest list {} ms",
             rounds.done,
             rounds.failed,
-            rounds.why.map(|why| format!(" ({why})")).unwrap_or_default(),
+            rounds.first_error.map(|why| format!(" ({why})")).unwrap_or_default(),
             rounds.slowest_load.as_millis(),
             rounds.slowest_list.as_millis()
         ));
     }
-    let swapped = swapping.as_ref().map(|swapping| swapping.so_far(&lab)).transpose()?;
+    let swapped = swapping.as_ref().map(|swapping| swapping.stats(&lab)).transpose()?;
     notes.extend(swapped.map(|swapped| format!("swap: {swapped}")));
     drop((hogs, pressure, swapping));
     let machine_stood_still_ms = stills.longest()?.as_millis();
     let results = clients.stop()?;
     let machine_dropped = backlog_drops()? - dropped;
     // The log reader and the supervisor are still stalled, and the cluster must converge regardless.
-    let in_the_end = match lab.hosts().iter().find(|host| !answers(host)) {
+    let in_the_end = match lab.hosts().iter().find(|host| !is_responsive(host)) {
         Some(host) => format!("the agent of {} does not respond", host.name()),
-        None => lab.settles_within(PATIENCE).map_or_else(|why| format!("{why:#}"), |()| "agreed".to_owned()),
+        None => lab.settles_within(TIMEOUT).map_or_else(|why| format!("{why:#}"), |()| "agreed".to_owned()),
     };
     // An agent that does not respond is counted as having restarted.
     let goes_on = |(host, life): &(&Host, &u64)| host.incarnation().is_ok_and(|now| now == **life);
-    let begun_anew = lab.hosts().iter().zip(&lives).filter(|of| !goes_on(of)).count();
+    let rejoined = lab.hosts().iter().zip(&lives).filter(|of| !goes_on(of)).count();
     if let Some(pipe) = &pipe {
         // Let the agent write the log lines that it has buffered so far.
         pipe.resume();
         let mut length = 0;
-        lab.wait_until("the rest of the stalled log", PATIENCE, || {
+        lab.wait_until("the rest of the stalled log", TIMEOUT, || {
             let before = std::mem::replace(&mut length, log_length(victim)?);
             sleep(Duration::from_millis(500));
             Ok(length == before)
         })?;
     }
-    let mut signs = Signs::default();
+    let mut signs = ProblemCounts::default();
     for (host, logged) in lab.hosts().iter().zip(logged) {
         for line in logged_since(host, logged)? {
-            signs.note(&line);
+            signs.record_line(&line);
             if options.verbose {
                 say!("{}: {line}", host.name());
             }
         }
     }
-    let (ran, waited) = percents(&before, &after, to - from);
-    Ok(Figures {
-        evils: named(evils),
+    let (ran, waited) = cpu_percentages(&before, &after, to - from);
+    Ok(Measurements {
+        stressors: stressor_names(evils),
         seconds: (to - from).as_secs_f64(),
-        false_deaths: signs.deaths,
-        false_yields: signs.yields,
-        leases_lapsed: signs.lapses,
+        false_deaths: signs.hosts_down,
+        false_yields: signs.slice_releases,
+        leases_expired: signs.lease_expiries,
         stalls: signs.stalls,
-        begun_anew,
+        rejoined,
         sent: results.sent(),
         lost: results.lost(),
-        answered_twice: results.twice().len(),
-        longest_silence_ms: results.longest_silence(from, to).context("no clients")?.length.as_millis(),
+        answered_twice: results.duplicates().len(),
+        longest_silence_ms: results.longest_outage(from, to).context("no clients")?.length.as_millis(),
         agent_cpu_percent: mean(&ran),
         agent_cpu_percent_max: ran.iter().copied().fold(0.0, f64::max),
         agent_waits_percent: mean(&waited),
@@ -348,14 +359,14 @@ fn measure(options: &Options, evils: &[Stressor]) -> Result<Figures> {
 
 /// Starts the agents, records their messages, and stops them again.
 fn earlier_run(lab: &Lab) -> Result<Recording> {
-    let taps = Taps::set(lab)?;
+    let taps = Taps::start(lab)?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    let recording = taps.recorded()?;
+    let recording = taps.finish()?;
     lab.hosts().iter().try_for_each(|host| host.stop_agent().map(drop))?;
     Ok(recording)
 }
 
-fn answers(host: &Host) -> bool {
+fn is_responsive(host: &Host) -> bool {
     host.status().is_ok()
 }

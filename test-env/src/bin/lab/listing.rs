@@ -14,12 +14,12 @@ use onemac_testkit::{progress, say};
 use serde::Serialize;
 
 /// Maximum allowed ratio of the listing time with an agent to the time without one.
-const AT_MOST: f64 = 1.2;
+const MAX_RATIO: f64 = 1.2;
 /// Timeout for one listing.
 const LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Serialize)]
-struct Figures {
+struct Measurements {
     elements: u32,
     runs: usize,
     without_ms: f64,
@@ -58,7 +58,7 @@ pub fn run(options: Options) -> Result<()> {
     } else {
         say!(
             "`nft list ruleset` with a set of {} elements: {:.0} ms without an agent, {:.0} ms with one: {:.2} \
-             times (target: at most {AT_MOST}); medians of {}, {} transactions meanwhile, {} timed out after a minute",
+             times (target: at most {MAX_RATIO}); medians of {}, {} transactions meanwhile, {} timed out after a minute",
             figures.elements,
             figures.without_ms,
             figures.with_ms,
@@ -68,11 +68,11 @@ pub fn run(options: Options) -> Result<()> {
             figures.given_up
         );
     }
-    ensure!(quick || (figures.ratio <= AT_MOST && figures.given_up == 0), "the target was missed");
+    ensure!(quick || (figures.ratio <= MAX_RATIO && figures.given_up == 0), "the target was missed");
     Ok(())
 }
 
-fn measure(elements: u32, runs: usize) -> Result<Figures> {
+fn measure(elements: u32, runs: usize) -> Result<Measurements> {
     let lab = Lab::build(&Plan::hosts(2))?;
     let (with, without) = (lab.host(1), lab.host(2));
     for host in [with, without] {
@@ -85,7 +85,7 @@ fn measure(elements: u32, runs: usize) -> Result<Figures> {
     let before = generation(with.netns())?;
     let (mut took, mut given_up) = ([Vec::new(), Vec::new()], 0);
     for run in 0..runs {
-        progress::part("listing", run + 1, runs);
+        progress::set_stage("listing", run + 1, runs);
         // Alternate between the hosts, so that each goes first equally often.
         for which in [run % 2, 1 - run % 2] {
             match list([with, without][which])? {
@@ -102,7 +102,15 @@ fn measure(elements: u32, runs: usize) -> Result<Figures> {
     }
     let transactions = generation(with.netns())?.wrapping_sub(before);
     let [with_ms, without_ms] = took.map(median_ms);
-    Ok(Figures { elements, runs, without_ms, with_ms, ratio: with_ms / without_ms, transactions, given_up })
+    Ok(Measurements {
+        elements,
+        runs,
+        without_ms,
+        with_ms,
+        ratio: with_ms / without_ms,
+        transactions,
+        given_up,
+    })
 }
 
 fn load(host: &Host, elements: u32) -> Result<()> {

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use onemac_test_env::keepalived::{Behind, Keepalived, Way};
+use onemac_test_env::keepalived::{Forwarder, ForwardingMethod, Keepalived};
 use onemac_test_env::pair::Scenario;
 use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
 
 /// Interval between a client's queries, which is also the resolution of the outage measurement.
-const EVERY: Duration = Duration::from_millis(50);
+const QUERY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the pair runs before the fault is injected.
 const WARM_UP: Duration = Duration::from_secs(6);
 
@@ -49,14 +49,17 @@ fn outage(scenario: Scenario, use_keepalived: bool, observed: Duration) -> Resul
     lab.start_nameservers()?;
     let _keepalived = match use_keepalived {
         true => {
-            let keepalived =
-                Keepalived { adverts: Duration::from_secs(1), way: Way::Direct, behind: Behind::Nothing };
+            let keepalived = Keepalived {
+                adverts: Duration::from_secs(1),
+                method: ForwardingMethod::Direct,
+                forwarder: Forwarder::Nothing,
+            };
             keepalived.start(lab.hosts(), &[], [("udp", 53), ("tcp", 53)])?
         }
         false => lab.start_agents().and_then(|()| lab.wait_settled()).map(|_| Vec::new())?,
     };
     sleep(WARM_UP);
-    let watch = || scenario.clients(&lab).watch(EVERY);
+    let watch = || scenario.clients(&lab).watch(QUERY_INTERVAL);
     let early = (scenario != Scenario::NeighbourUnplugged).then(watch).transpose()?;
     sleep(Duration::from_secs(1));
     scenario.inject(&lab)?;
@@ -65,7 +68,7 @@ fn outage(scenario: Scenario, use_keepalived: bool, observed: Duration) -> Resul
     sleep(observed);
     let to = Instant::now();
     let log = watch.stop()?;
-    let (silence, _) = log.longest_silence(from, to).context("no client has sent a query")?;
+    let (silence, _) = log.longest_outage(from, to).context("no client has sent a query")?;
     let outage = match log.answered_since(to - Duration::from_millis(500)) {
         true => format!("{:.1} s", silence.as_secs_f64()),
         false => format!("not recovered after {} s", observed.as_secs()),

@@ -47,7 +47,7 @@ struct Rates {
 
 /// What is enabled on the host during a measurement.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum With {
+enum Setup {
     Nothing,
     Conntrack,
     Agent,
@@ -62,7 +62,7 @@ pub fn run(options: Options) -> Result<()> {
     // Use the same host for all measurements, because two identically built hosts differ by up to 5%.
     let mut plan = Plan::hosts(1);
     if options.untracked {
-        plan.definition.more = "services: [{ name: default, track: never }]\n".into();
+        plan.config.more = "services: [{ name: default, track: never }]\n".into();
     }
     let lab = Lab::build(&plan)?;
     let host = lab.host(1);
@@ -70,14 +70,14 @@ pub fn run(options: Options) -> Result<()> {
     let all: Vec<IpAddr> = servers.iter().flat_map(|(_, (v4, v6))| [(*v4).into(), (*v6).into()]).collect();
     host.start_nameserver_at(&all)?;
     addresses(&lab, "add", "nodad")?;
-    let mut order = [With::Conntrack, With::Nothing, With::Agent];
-    // Rates, indexed by address and then by `With`.
+    let mut order = [Setup::Conntrack, Setup::Nothing, Setup::Agent];
+    // Rates, indexed by address and then by `Setup`.
     let mut rates = [const { [const { Vec::new() }; 3] }; 2];
     for run in 0..options.runs.into() {
-        progress::part("round", run + 1, options.runs.into());
+        progress::set_stage("round", run + 1, options.runs.into());
         for with in order {
-            serve(&lab, with == With::Agent)?;
-            let control = |rules| (with == With::Conntrack).then(|| host.netns().run("nft", &[rules]));
+            serve(&lab, with == Setup::Agent)?;
+            let control = |rules| (with == Setup::Conntrack).then(|| host.netns().run("nft", &[rules]));
             control(CONNTRACK).transpose()?;
             for ((_, addresses), rates) in servers.iter().zip(&mut rates) {
                 rates[with as usize].push(rate(&lab, *addresses, span)?);
@@ -111,7 +111,7 @@ pub fn run(options: Options) -> Result<()> {
 /// Assigns the VIPs to the host, either through a single agent or directly.
 fn serve(lab: &Lab, with_agent: bool) -> Result<()> {
     let host = lab.host(1);
-    match (host.agent_is_living(), with_agent) {
+    match (host.agent_is_running(), with_agent) {
         (false, true) => {
             addresses(lab, "del", "")?;
             lab.start_agents()?;
@@ -139,7 +139,7 @@ fn addresses(lab: &Lab, action: &str, flag: &str) -> Result<()> {
 }
 
 fn rate(lab: &Lab, servers: (Ipv4Addr, Ipv6Addr), span: Duration) -> Result<f64> {
-    let load = Dnsperf::start_flat_out_at(lab, servers)?;
+    let load = Dnsperf::start_unthrottled_at(lab, servers)?;
     sleep(span);
     let rate = load.stop()?.per_second()?;
     ensure!(rate > 0.0, "no replies from {servers:?}");

@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use onemac_test_env::numbered::{Clients, Load};
-use onemac_test_env::watch::{Signs, logged_since};
+use onemac_test_env::watch::{ProblemCounts, logged_since};
 use onemac_test_env::{Host, Lab, Plan, RealServer};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
-const LOAD: Load = Load { v4: 50, v6: 50, every: Duration::from_millis(50) };
-const PATIENCE: Duration = Duration::from_secs(60);
+const LOAD: Load = Load { v4: 50, v6: 50, interval: Duration::from_millis(50) };
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to keep observing after a step, so that any losses show up.
-const AFTERWARDS: Duration = Duration::from_secs(2);
+const OBSERVATION_TIME: Duration = Duration::from_secs(2);
 /// Rules that redirect the ports of all services to a real server's web server, because the directors probe these ports
 /// too.
 const ALL_PORTS: &str = "table ip lab { chain to_web { type nat hook prerouting priority -100; tcp dport >= 10000 redirect to :80; }; }";
@@ -41,7 +41,7 @@ const SIZES: [Size; 5] = [
 ];
 
 #[derive(Serialize)]
-struct Figures {
+struct Measurements {
     #[serde(flatten)]
     size: Size,
     /// Time until two of the three hosts serve all clients and report all real servers as healthy.
@@ -81,10 +81,11 @@ pub fn run(options: Options) -> Result<()> {
     };
     let mut missed = false;
     for (number, size) in (1..).zip(sizes) {
-        progress::part("size", number, sizes.len());
+        progress::set_stage("size", number, sizes.len());
         let figures = measure(*size)?;
         missed |= figures.leases_lost > 0 || figures.answered_twice > 0;
-        let Figures { start_ms, join_ms, reload_ms, death_ms, leases_lost, answered_twice, .. } = figures;
+        let Measurements { start_ms, join_ms, reload_ms, death_ms, leases_lost, answered_twice, .. } =
+            figures;
         let Size { services, slices, servers } = size;
         match json {
             true => say!("{}", serde_json::to_string(&figures)?),
@@ -117,25 +118,25 @@ fn services(size: Size, servers: &[RealServer]) -> String {
     format!("services:\n{others}  - {{ name: the-clients, ports: [7007], protocols: [udp] }}\n")
 }
 
-fn measure(size: Size) -> Result<Figures> {
+fn measure(size: Size) -> Result<Measurements> {
     let mut plan = Plan::hosts(3);
-    plan.definition.slices = size.slices;
-    plan.definition.vips.truncate(if size.servers > 0 { 1 } else { 2 });
+    plan.config.slices = size.slices;
+    plan.config.vips.truncate(if size.servers > 0 { 1 } else { 2 });
     let lab = Lab::build(&plan)?;
     let servers: Vec<RealServer> =
         (1..=size.servers).map(|number| RealServer::start(&lab, number)).collect::<Result<_>>()?;
     for server in &servers {
-        server.hold_vips()?;
+        server.assign_vips()?;
         server.netns().run("nft", &[ALL_PORTS])?;
     }
-    plan.definition.more = services(size, &servers);
-    lab.hosts().iter().try_for_each(|host| host.write_definition(&plan.definition))?;
+    plan.config.more = services(size, &servers);
+    lab.hosts().iter().try_for_each(|host| host.write_config(&plan.config))?;
     lab.start_responders()?;
     let clients =
         Clients::start(lab.clients(), Load { v6: if size.servers > 0 { 0 } else { LOAD.v6 }, ..LOAD })?;
     let served = |by: &[u8]| {
         let from = Instant::now();
-        lab.wait_until(&format!("{by:?} answer all clients"), PATIENCE, || {
+        lab.wait_until(&format!("{by:?} answer all clients"), TIMEOUT, || {
             let serve = (1..=3).all(|host| (clients.served_by(host) > 0) == by.contains(&host));
             Ok(serve && clients.all_answered_since(from))
         })
@@ -144,7 +145,7 @@ fn measure(size: Size) -> Result<Figures> {
     let began = Instant::now();
     lab.hosts()[..2].iter().try_for_each(Host::start_agent)?;
     served(&[1, 2])?;
-    lab.wait_until("all real servers are healthy", PATIENCE, || servers_are_healthy(lab.host(1)))?;
+    lab.wait_until("all real servers are healthy", TIMEOUT, || servers_are_healthy(lab.host(1)))?;
     let start_ms = began.elapsed().as_millis();
     lab.wait_settled()?;
 
@@ -152,7 +153,7 @@ fn measure(size: Size) -> Result<Figures> {
         let from = Instant::now();
         act()?;
         served(by)?;
-        sleep(AFTERWARDS);
+        sleep(OBSERVATION_TIME);
         lab.wait_settled().map(|_| (from, Instant::now()))
     };
     let join = step(&|| lab.host(3).start_agent(), &[1, 2, 3])?;
@@ -164,18 +165,18 @@ fn measure(size: Size) -> Result<Figures> {
     let accused = logs.iter().flatten().find(|line| line.contains("the server does not accept"));
     ensure!(accused.is_none(), "a healthy server was reported as unhealthy: {accused:?}");
     let silence = |(from, to)| {
-        results.longest_silence(from, to).map(|silence| silence.length.as_millis()).context("no clients")
+        results.longest_outage(from, to).map(|silence| silence.length.as_millis()).context("no clients")
     };
-    let mut signs = Signs::default();
-    logs.iter().flatten().for_each(|line| signs.note(line));
-    Ok(Figures {
+    let mut signs = ProblemCounts::default();
+    logs.iter().flatten().for_each(|line| signs.record_line(line));
+    Ok(Measurements {
         size,
         start_ms,
         join_ms: silence(join)?,
         reload_ms: silence(reload)?,
         death_ms: silence(death)?,
-        leases_lost: signs.lapses + signs.stalls,
-        answered_twice: results.twice().len(),
+        leases_lost: signs.lease_expiries + signs.stalls,
+        answered_twice: results.duplicates().len(),
     })
 }
 
@@ -187,10 +188,10 @@ fn servers_are_healthy(host: &Host) -> Result<bool> {
 }
 
 fn reload_huge_file(host: &Host) -> Result<()> {
-    let (file, definition) = (host.definition_path(), fs::read(host.definition_path())?);
+    let (file, config) = (host.config_path(), fs::read(host.config_path())?);
     File::options().write(true).open(&file)?.set_len(1 << 30)?;
     let reload = host.onemac(&["reload"])?;
-    fs::write(file, definition)?;
+    fs::write(file, config)?;
     ensure!(reload.code == 2, "{reload:?}");
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
-use onemac_test_env::forwarding::{End, Kind, make_ends, take_turns};
+use onemac_test_env::forwarding::{Sink, TrafficKind, create_sinks, measure_rounds};
 use onemac_test_env::frames::{Mac, mac};
 use onemac_test_env::{GATEWAY4, Host, Lab, Netns, Plan, RealServer, addr, client_v4, median};
 use onemac_testkit::frames::{ACK, ethernet_ip, tcp_packet};
@@ -17,7 +17,7 @@ const CLIENTS: u16 = 64;
 /// Port on which the real servers listen.
 const PORT: u16 = 80;
 /// Address of the manually configured virtual service.
-const TYPED: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 99);
+const MANUAL_VIP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 99);
 /// nftables expression that matches the packets of all clients.
 const FROM_CLIENTS: &str = "ip saddr 198.18.0.0/22";
 
@@ -68,47 +68,47 @@ impl Method {
 fn measure(method: Method, options: &Options) -> Result<()> {
     let lab = Lab::build(&plan(method))?;
     let server = match method {
-        Method::Nat => RealServer::start_behind(&lab, 1)?,
+        Method::Nat => RealServer::start_behind_directors(&lab, 1)?,
         Method::Direct | Method::Tunnel => RealServer::start(&lab, 1)?,
     };
     if method != Method::Nat {
-        server.hold_vips()?;
+        server.assign_vips()?;
     }
     // Give the second host no clients, so that the first host accepts all frames.
-    let mut cluster = lab.definition().clone();
+    let mut cluster = lab.config().clone();
     cluster.hosts.truncate(2);
     cluster.hosts[1].weight = 0;
     let [sliced, other, typed] = [lab.host(1), lab.host(2), lab.host(3)];
     for host in [sliced, other] {
-        host.write_definition(&cluster)?;
+        host.write_config(&cluster)?;
         host.start_agent()?;
     }
     lab.wait_settled()?;
-    type_table(typed, method, &server)?;
+    configure_ipvs_manually(typed, method, &server)?;
     for host in [sliced, typed] {
         // The synthetic segments are not SYNs, so IPVS has to accept connections in mid-stream.
         host.netns().sysctl(&[("net.ipv4.vs.sloppy_tcp", "1")])?;
     }
 
     let switch = lab.switch().netns();
-    make_ends(switch, &ends(method, &server))?;
+    create_sinks(switch, &sinks(method, &server))?;
     let to_vip = |to: Mac, vip| frames(to, |client| (client, SocketAddr::new(vip, PORT)));
     let mut kinds = vec![
-        Kind::new(switch, "bare", "bare0", "bare", to_vip(mac(addr::CLUSTER_MAC), addr::VIP4.into()))?,
-        Kind::new(switch, "", "h3", "to3", to_vip(mac(&typed.mac()), TYPED.into()))?,
-        Kind::new(switch, "", "h1", "to1", to_vip(mac(addr::CLUSTER_MAC), addr::VIP4.into()))?,
+        TrafficKind::new(switch, "bare", "bare0", "bare", to_vip(mac(addr::CLUSTER_MAC), addr::VIP4.into()))?,
+        TrafficKind::new(switch, "", "h3", "to3", to_vip(mac(&typed.mac()), MANUAL_VIP.into()))?,
+        TrafficKind::new(switch, "", "h1", "to1", to_vip(mac(addr::CLUSTER_MAC), addr::VIP4.into()))?,
     ];
     if method == Method::Nat {
         let answers = |to: Mac| frames(to, |client| (SocketAddr::new(server.v4(), PORT), client));
         let [own, shared] = [(typed.netns(), "eth1"), (sliced.netns(), "onemac1")].map(mac_of);
-        kinds.push(Kind::new(switch, ", replies", "g3", "back3", answers(own?))?);
-        kinds.push(Kind::new(switch, ", replies", "g1", "back1", answers(shared?))?);
+        kinds.push(TrafficKind::new(switch, ", replies", "g3", "back3", answers(own?))?);
+        kinds.push(TrafficKind::new(switch, ", replies", "g1", "back1", answers(shared?))?);
     }
-    take_turns(switch, &mut kinds, options.rounds.into(), options.frames)?;
+    measure_rounds(switch, &mut kinds, options.rounds.into(), options.frames)?;
 
     let [bare, rest @ ..] = &kinds[..] else { bail!("nothing was measured") };
-    let cost = |pair: &[Kind]| {
-        let [typed, sliced] = [&pair[0], &pair[1]].map(|kind| kind.forwarding(bare));
+    let cost = |pair: &[TrafficKind]| {
+        let [typed, sliced] = [&pair[0], &pair[1]].map(|kind| kind.forwarding_cost(bare));
         let more = median(sliced.iter().zip(&typed).map(|(sliced, typed)| sliced / typed - 1.0).collect());
         let what = format!("{}{}", method.name(), pair[0].name);
         let [typed, sliced] = [typed, sliced].map(median);
@@ -120,13 +120,13 @@ fn measure(method: Method, options: &Options) -> Result<()> {
 
 fn plan(method: Method) -> Plan {
     let mut plan = Plan { gossip_network: true, ..Plan::hosts(3) };
-    plan.definition.vips = vec![addr::VIP4.into()];
+    plan.config.vips = vec![addr::VIP4.into()];
     let (how, server) = match method {
         Method::Direct => ("direct".to_owned(), "192.0.2.151"),
         Method::Tunnel => ("tunnel".to_owned(), "192.0.2.151"),
         Method::Nat => (format!("nat, gateway: {{ address: {GATEWAY4}, interface: eth1 }}"), "10.77.0.151"),
     };
-    plan.definition.more = format!(
+    plan.config.more = format!(
         "services:\n  - {{ name: web, ports: [{PORT}], backends: {{ engine: ipvs, scheduler: rr, method: {how}, servers: \
          [{{ address: {server} }}] }} }}\n"
     );
@@ -134,11 +134,11 @@ fn plan(method: Method) -> Plan {
 }
 
 /// Configures the IPVS table with the commands that an operator would use.
-fn type_table(host: &Host, method: Method, server: &RealServer) -> Result<()> {
+fn configure_ipvs_manually(host: &Host, method: Method, server: &RealServer) -> Result<()> {
     let netns = host.netns();
-    netns.ip(&format!("addr add {TYPED}/32 dev eth0"))?;
+    netns.ip(&format!("addr add {MANUAL_VIP}/32 dev eth0"))?;
     netns.sysctl(&[("net.ipv4.ip_forward", "1")])?;
-    let (service, server) = (format!("{TYPED}:{PORT}"), server.v4().to_string());
+    let (service, server) = (format!("{MANUAL_VIP}:{PORT}"), server.v4().to_string());
     let how = match method {
         Method::Direct => "-g",
         Method::Tunnel => "-i",
@@ -150,8 +150,8 @@ fn type_table(host: &Host, method: Method, server: &RealServer) -> Result<()> {
 
 /// Returns sinks that drop the packets forwarded by the two hosts at their switch ports. The agent's health checks
 /// still get through.
-fn ends(method: Method, server: &RealServer) -> Vec<End> {
-    let end = |name: &str, port: &str, frames: &str| End {
+fn sinks(method: Method, server: &RealServer) -> Vec<Sink> {
+    let end = |name: &str, port: &str, frames: &str| Sink {
         name: name.into(),
         port: port.into(),
         frames: frames.into(),

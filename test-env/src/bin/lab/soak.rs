@@ -40,11 +40,11 @@ pub fn run(options: Options) -> Result<ExitCode> {
         false => (Duration::from_secs(60 * options.minutes), Duration::from_secs(300)),
     };
     let lab = Lab::build(&plan())?;
-    let mut soak = Soak::begin(&lab, options.seed, f64::from(options.cpu) / 100.0, options.verbose)?;
+    let mut soak = Soak::start(&lab, options.seed, f64::from(options.cpu) / 100.0, options.verbose)?;
     while let Some(left) = whole.checked_sub(soak.elapsed()).filter(|left| !left.is_zero()) {
-        soak.period(period.min(left))?;
+        soak.run_period(period.min(left))?;
     }
-    let (done, failures) = soak.end();
+    let (done, failures) = soak.finish();
     let done: Vec<String> = done.iter().map(|(what, times)| format!("{what} {times}")).collect();
     say!("Events: {}", done.join(", "));
     for failure in &failures {

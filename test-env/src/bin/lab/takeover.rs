@@ -9,21 +9,21 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use onemac_test_env::faults::Busy;
-use onemac_test_env::keepalived::{Behind, Keepalived, Way};
+use onemac_test_env::faults::BusyLoops;
+use onemac_test_env::keepalived::{Forwarder, ForwardingMethod, Keepalived};
 use onemac_test_env::numbered::{Clients, Load};
-use onemac_test_env::watch::{Signs, logged_since};
+use onemac_test_env::watch::{ProblemCounts, logged_since};
 use onemac_test_env::{Lab, Plan, Process, addr};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
 /// Each client sends a query every 10 ms, which is the resolution of the outage measurement.
-const ASKING: Load = Load { v4: 50, v6: 0, every: Duration::from_millis(10) };
-const PATIENCE: Duration = Duration::from_secs(60);
+const QUERY_LOAD: Load = Load { v4: 50, v6: 0, interval: Duration::from_millis(10) };
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The high-availability software that manages the VIP.
 #[derive(Clone, Copy)]
-enum Keeper {
+enum Setup {
     /// One host holds the VIP and sends VRRP advertisements at this interval, in milliseconds.
     Keepalived(u32),
     /// Both hosts hold the VIP. The values are the heartbeat interval and the lease in milliseconds, or `None` for the
@@ -31,12 +31,8 @@ enum Keeper {
     Onemac(Option<(u32, u32)>),
 }
 
-const KEEPERS: [Keeper; 4] = [
-    Keeper::Keepalived(1000),
-    Keeper::Keepalived(100),
-    Keeper::Onemac(None),
-    Keeper::Onemac(Some((50, 250))),
-];
+const SETUPS: [Setup; 4] =
+    [Setup::Keepalived(1000), Setup::Keepalived(100), Setup::Onemac(None), Setup::Onemac(Some((50, 250)))];
 
 /// Compares onemac with keepalived on two hosts: outage after a power failure, and false failovers under CPU load.
 #[derive(Args)]
@@ -63,7 +59,7 @@ pub struct Options {
 }
 
 #[derive(Serialize)]
-struct Figures {
+struct Measurements {
     keeper: String,
     /// The longest outage of any client in each power cut, sorted.
     outages_ms: Vec<u128>,
@@ -75,12 +71,12 @@ struct Figures {
 
 pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
-    let timings: Vec<Keeper> = options.timing.iter().map(|&timing| Keeper::Onemac(Some(timing))).collect();
-    let keepers = if timings.is_empty() { &KEEPERS[..] } else { &timings };
+    let timings: Vec<Setup> = options.timing.iter().map(|&timing| Setup::Onemac(Some(timing))).collect();
+    let keepers = if timings.is_empty() { &SETUPS[..] } else { &timings };
     let mut all = Vec::new();
     for &keeper in keepers {
         let cut = |run: u16| {
-            progress::part(
+            progress::set_stage(
                 &format!("{}, power failure", keeper.name()),
                 usize::from(run) + 1,
                 options.runs.into(),
@@ -98,7 +94,7 @@ pub fn run(options: Options) -> Result<()> {
     for ((keeper, outages_ms), (false_takeovers, numbers_lost, numbers_sent)) in all.into_iter().zip(load) {
         let (keeper, load_minutes) = (keeper.name(), options.minutes);
         let figures =
-            Figures { keeper, outages_ms, load_minutes, false_takeovers, numbers_lost, numbers_sent };
+            Measurements { keeper, outages_ms, load_minutes, false_takeovers, numbers_lost, numbers_sent };
         match options.json {
             true => say!("{}", serde_json::to_string(&figures)?),
             false => say!("{}", figures.row()),
@@ -113,7 +109,7 @@ fn timing(text: &str) -> Result<(u32, u32)> {
     Ok((heartbeat.parse()?, lease.parse()?))
 }
 
-impl Keeper {
+impl Setup {
     fn name(self) -> String {
         match self {
             Self::Keepalived(adverts) => format!("keepalived, adverts every {adverts} ms"),
@@ -125,17 +121,18 @@ impl Keeper {
     /// Starts two hosts that manage the VIP. Returns the lab and any processes that the hosts run other than agents.
     fn start(self) -> Result<(Lab, Vec<Process>)> {
         let mut plan = Plan::hosts(2);
-        plan.definition.vips = vec![addr::VIP4.into()];
+        plan.config.vips = vec![addr::VIP4.into()];
         if let Self::Onemac(Some((heartbeat, lease))) = self {
-            plan.definition.heartbeat = Some(format!("{heartbeat}ms"));
-            plan.definition.lease = Some(format!("{lease}ms"));
+            plan.config.heartbeat = Some(format!("{heartbeat}ms"));
+            plan.config.lease = Some(format!("{lease}ms"));
         }
         let lab = Lab::build(&plan)?;
         lab.start_responders()?;
         let programs = match self {
             Self::Keepalived(adverts) => {
                 let adverts = Duration::from_millis(adverts.into());
-                let keepalived = Keepalived { adverts, way: Way::Direct, behind: Behind::Nothing };
+                let keepalived =
+                    Keepalived { adverts, method: ForwardingMethod::Direct, forwarder: Forwarder::Nothing };
                 keepalived.start(lab.hosts(), &[], [("udp", 7007), ("tcp", 7008)])?
             }
             Self::Onemac(_) => {
@@ -157,9 +154,9 @@ impl Keeper {
                     count += log.matches("Entering MASTER STATE").count();
                 }
                 Self::Onemac(_) => {
-                    let mut signs = Signs::default();
-                    logged_since(host, 0)?.iter().for_each(|line| signs.note(line));
-                    count += signs.deaths + signs.lapses;
+                    let mut signs = ProblemCounts::default();
+                    logged_since(host, 0)?.iter().for_each(|line| signs.record_line(line));
+                    count += signs.hosts_down + signs.lease_expiries;
                 }
             }
         }
@@ -167,7 +164,7 @@ impl Keeper {
     }
 }
 
-impl Figures {
+impl Measurements {
     fn row(&self) -> String {
         let seconds = |ms: u128| ms as f64 / 1e3;
         let (median, worst) =
@@ -180,39 +177,40 @@ impl Figures {
 }
 
 /// Cuts the power of the first host, which holds the VIP under keepalived. Returns the outage in milliseconds.
-fn cut(keeper: Keeper) -> Result<u128> {
+fn cut(keeper: Setup) -> Result<u128> {
     let (lab, _programs) = keeper.start()?;
-    let clients = Clients::start(lab.clients(), ASKING)?;
+    let clients = Clients::start(lab.clients(), QUERY_LOAD)?;
     let served = |since| {
-        lab.wait_until("every client is served", PATIENCE, || Ok(clients.all_answered_since(since))).map(drop)
+        lab.wait_until("every client is served", TIMEOUT, || Ok(clients.all_answered_since(since))).map(drop)
     };
     served(Instant::now())?;
     let cut = Instant::now();
     lab.host(1).power_off()?;
     // Replies from before the power cut are still in flight.
-    sleep(ASKING.every * 10);
+    sleep(QUERY_LOAD.interval * 10);
     served(Instant::now())?;
     let healed = Instant::now();
-    let silence = clients.stop()?.longest_silence(cut, healed).context("no clients")?;
+    let silence = clients.stop()?.longest_outage(cut, healed).context("no clients")?;
     Ok(silence.length.as_millis())
 }
 
 /// Runs all setups at once alongside busy loops, without any host failure. Returns the number of takeovers, lost
 /// queries and sent queries for each setup.
-fn load(keepers: &[Keeper], span: Duration, loops: usize) -> Result<Vec<(usize, usize, usize)>> {
+fn load(keepers: &[Setup], span: Duration, loops: usize) -> Result<Vec<(usize, usize, usize)>> {
     if span.is_zero() {
         return Ok(vec![(0, 0, 0); keepers.len()]);
     }
     let mut running = Vec::new();
     for &keeper in keepers {
         let (lab, programs) = keeper.start()?;
-        let clients = Clients::start(lab.clients(), Load { every: ASKING.every * 50, ..ASKING })?;
+        let clients =
+            Clients::start(lab.clients(), Load { interval: QUERY_LOAD.interval * 50, ..QUERY_LOAD })?;
         running.push((keeper, keeper.takeovers(&lab)?, clients, programs, lab));
     }
-    let busy = Busy::start(&running[0].4, loops)?;
-    progress::pass("under load", span);
+    let busy = BusyLoops::start(&running[0].4, loops)?;
+    progress::sleep_with_progress("under load", span);
     drop(busy);
-    let count = |(keeper, before, clients, _programs, lab): (Keeper, usize, Clients, Vec<Process>, Lab)| {
+    let count = |(keeper, before, clients, _programs, lab): (Setup, usize, Clients, Vec<Process>, Lab)| {
         let takeovers = keeper.takeovers(&lab)? - before;
         let results = clients.stop()?;
         Ok((takeovers, results.lost(), results.sent()))

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
-use onemac_test_env::moves::{Change, Move, Operator, Script};
+use onemac_test_env::moves::{Change, Operation, Operator, Script};
 use onemac_test_env::numbered::{Clients, Load, Results};
 use onemac_test_env::tcp::Load as Connections;
-use onemac_test_env::tcp::trial::{self, HEADS, Traffic};
+use onemac_test_env::tcp::trial::{self, COLUMN_HEADERS, Traffic};
 use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
 
@@ -30,17 +30,22 @@ pub struct Options {
 /// are drained and all hosts reload a changed configuration.
 fn script() -> Script {
     let mixed = [
-        Move::Drain(1),
-        Move::Resume(1),
-        Move::Drain(3),
-        Move::Resume(3),
-        Move::Reload(Change::Weight(4, 2)),
+        Operation::Drain(1),
+        Operation::Resume(1),
+        Operation::Drain(3),
+        Operation::Resume(3),
+        Operation::Reload(Change::Weight(4, 2)),
     ];
-    let mut moves = vec![Move::Upgrade(1), Move::Upgrade(2)];
+    let mut moves = vec![Operation::Upgrade(1), Operation::Upgrade(2)];
     moves.extend(mixed);
-    moves.extend([Move::Upgrade(3), Move::Upgrade(4), Move::Drain(2), Move::Resume(2)]);
-    moves.extend([Move::Upgrade(4), Move::Upgrade(1), Move::Reload(Change::Weight(4, 1)), Move::Restart(2)]);
-    moves.extend([Move::Upgrade(3), Move::Upgrade(2)]);
+    moves.extend([Operation::Upgrade(3), Operation::Upgrade(4), Operation::Drain(2), Operation::Resume(2)]);
+    moves.extend([
+        Operation::Upgrade(4),
+        Operation::Upgrade(1),
+        Operation::Reload(Change::Weight(4, 1)),
+        Operation::Restart(2),
+    ]);
+    moves.extend([Operation::Upgrade(3), Operation::Upgrade(2)]);
     Script { seed: 1, moves }
 }
 
@@ -51,12 +56,12 @@ fn queries(plan: &Plan, script: &Script, per_second: u32) -> Result<(Results, Du
     lab.start_responders()?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    let every = Duration::from_millis(100);
+    let interval = Duration::from_millis(100);
     let each = u16::try_from(per_second / 20)?;
-    let clients = Clients::start(lab.clients(), Load { v4: each, v6: each, every })?;
+    let clients = Clients::start(lab.clients(), Load { v4: each, v6: each, interval })?;
     let began = Instant::now();
     for what in &script.moves {
-        operator.make(*what, None)?;
+        operator.perform(*what, None)?;
     }
     Ok((clients.stop()?, began.elapsed()))
 }
@@ -64,21 +69,24 @@ fn queries(plan: &Plan, script: &Script, per_second: u32) -> Result<(Results, Du
 pub fn run(options: Options) -> Result<ExitCode> {
     let _line = progress::show();
     let (plan, script) = (Plan::hosts(4), script());
-    let load = Connections { every: Duration::from_millis(100), ..Connections::of(options.connections) };
+    let load = Connections {
+        interval: Duration::from_millis(100),
+        ..Connections::with_connections(options.connections)
+    };
     let traffic = Traffic { load, newcomers: 100, seed: script.seed };
     let mut missed = Vec::new();
 
-    say!("{} connections\n{HEADS}", options.connections);
-    let report = trial::moves(&plan, &script, traffic, |row| {
+    say!("{} connections\n{COLUMN_HEADERS}", options.connections);
+    let report = trial::run_operations(&plan, &script, traffic, |row| {
         say!("{row}");
-        missed.extend(row.ensure_unnoticed().err().map(|error| error.to_string()));
+        missed.extend(row.ensure_no_disruption().err().map(|error| error.to_string()));
         Ok(())
     })?;
     say!("Final state: {report}");
 
-    let death = trial::death(&plan, &[Move::Upgrade(1), Move::Upgrade(3)], traffic)?;
+    let death = trial::run_host_failure(&plan, &[Operation::Upgrade(1), Operation::Upgrade(3)], traffic)?;
     say!("\nFailure of a host with the old release in a mixed cluster: {death}");
-    missed.extend(death.ensure_told(0).err().map(|error| error.to_string()));
+    missed.extend(death.ensure_clients_reset(0).err().map(|error| error.to_string()));
 
     let (results, took) = queries(&plan, &script, options.queries)?;
     say!(
@@ -87,7 +95,7 @@ pub fn run(options: Options) -> Result<ExitCode> {
         took.as_secs_f64(),
         results.lost()
     );
-    missed.extend(results.ensure_never_twice("an upgrade").err().map(|error| error.to_string()));
+    missed.extend(results.ensure_no_duplicates("an upgrade").err().map(|error| error.to_string()));
     for goal in &missed {
         eprintln!("Target missed: {goal}");
     }

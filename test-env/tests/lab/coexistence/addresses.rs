@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::frames::{self, Injector, mac};
-use onemac_test_env::{Capture, Host, Lab, Process, Snapshot, addr, client_v4, warns_of};
+use onemac_test_env::{Capture, Host, Lab, Process, Snapshot, addr, client_v4, has_warning};
 use onemac_testkit::frames::{ethernet_ip, icmp_packet};
 
 use super::support::*;
@@ -13,7 +13,7 @@ use super::support::*;
 #[test]
 #[ignore = "needs root"]
 fn vip_is_never_the_source_of_the_hosts_own_connections() -> Result<()> {
-    let lab = Lab::build(&pair(""))?;
+    let lab = Lab::build(&two_host_plan(""))?;
     let host = lab.host(1);
     // The router's link-local address is derived from its MAC address.
     let remove =
@@ -68,7 +68,7 @@ const ROUTER_FLAG: u8 = 0x80;
 #[test]
 #[ignore = "needs root"]
 fn solicitation_without_a_link_layer_address_is_answered() -> Result<()> {
-    let lab = Lab::build(&pair(""))?;
+    let lab = Lab::build(&two_host_plan(""))?;
     let _servers = serve(&lab)?;
     assert_eq!(solicit(&lab)? & ROUTER_FLAG, 0);
     Ok(())
@@ -77,8 +77,8 @@ fn solicitation_without_a_link_layer_address_is_answered() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn advertisements_of_a_router_have_the_router_flag() -> Result<()> {
-    let mut plan = pair("");
-    plan.definition.more = "router: true\n".into();
+    let mut plan = two_host_plan("");
+    plan.config.more = "router: true\n".into();
     let lab = Lab::build(&plan)?;
     for host in lab.hosts() {
         host.netns().sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv6.conf.all.forwarding", "1")])?;
@@ -93,12 +93,12 @@ fn advertisements_of_a_router_have_the_router_flag() -> Result<()> {
 #[ignore = "needs root"]
 fn vip_with_a_prefix_length_serves_its_subnet() -> Result<()> {
     let vips: [IpAddr; 2] = ["10.9.0.1".parse()?, "2001:db8:9::1".parse()?];
-    let mut plan = pair("");
-    plan.definition.vips = vips.into();
+    let mut plan = two_host_plan("");
+    plan.config.vips = vips.into();
     let lab = Lab::build(&plan)?;
     for host in lab.hosts() {
-        let text = lab.definition().to_string().replace("10.9.0.1", "10.9.0.1/24").replace("9::1", "9::1/64");
-        std::fs::write(host.definition_path(), text)?;
+        let text = lab.config().to_string().replace("10.9.0.1", "10.9.0.1/24").replace("9::1", "9::1/64");
+        std::fs::write(host.config_path(), text)?;
     }
     lab.neighbour().ip("addr add 10.9.0.50/24 dev eth0\naddr add 2001:db8:9::50/64 dev eth0 nodad")?;
     let before = Snapshot::take(lab.host(1).netns())?;
@@ -122,8 +122,9 @@ fn vip_with_a_prefix_length_serves_its_subnet() -> Result<()> {
 #[ignore = "needs root"]
 fn doctor_suggests_interface_for_dnsmasq() -> Result<()> {
     let check = "{ type: dns, query: printer.example.org, interval: 1s }";
-    let lab =
-        Lab::build(&pair(&format!("{{ name: dns, ports: [53], protocols: [udp, tcp], check: {check} }}")))?;
+    let lab = Lab::build(&two_host_plan(&format!(
+        "{{ name: dns, ports: [53], protocols: [udp, tcp], check: {check} }}"
+    )))?;
     let start = |host: &Host, interfaces: &str| {
         let config = host.dir().join("dnsmasq.conf");
         std::fs::write(
@@ -148,13 +149,13 @@ fn doctor_suggests_interface_for_dnsmasq() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn status_warns_of_gateway_traffic_while_router_is_off() -> Result<()> {
-    let lab = Lab::build(&pair(""))?;
+    let lab = Lab::build(&two_host_plan(""))?;
     let _servers = serve(&lab)?;
     let wire = Injector::open(lab.neighbour(), "eth0")?;
     let warns_after_packet_to = |to: IpAddr| {
         let (from, cluster) = (mac(addr::NEIGHBOUR_MAC), mac(addr::CLUSTER_MAC));
         wire.send(&frames::udp_datagram(from, cluster, (addr::NEIGHBOUR4.into(), 4000), (to, 53), b"query"))?;
-        Ok(warns_of(&lab.host(1).status()?, "`router` is off"))
+        Ok(has_warning(&lab.host(1).status()?, "`router` is off"))
     };
     lab.wait_until("the warning", PATIENCE, || warns_after_packet_to(client_v4(1)[0]))?;
     // Packets addressed to a neighbour are caused by a stale ARP entry, and do not keep the warning active.

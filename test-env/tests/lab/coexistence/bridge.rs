@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, Netns, Plan, Server, ask_udp, client_v4};
+use onemac_test_env::{Host, Lab, Netns, Plan, Server, client_v4, query_udp};
 
 use super::software::KUBE_PROXY;
 use super::support::*;
@@ -18,7 +18,7 @@ fn call_iptables(host: &Host, value: &str) -> Result<()> {
 
 /// Builds a lab in which the service interface of every host is a bridge.
 fn bridged(mut plan: Plan, nf_call: &str) -> Result<Lab> {
-    plan.definition.hosts.iter_mut().for_each(|host| host.interface = "br0".into());
+    plan.config.hosts.iter_mut().for_each(|host| host.interface = "br0".into());
     let lab = Lab::build(&plan)?;
     for host in lab.hosts() {
         host.netns().ip(&format!(
@@ -28,7 +28,7 @@ fn bridged(mut plan: Plan, nf_call: &str) -> Result<Lab> {
             host.v4(),
             host.v6()
         ))?;
-        host.route_by("br0")?;
+        host.restore_routes_via("br0")?;
         call_iptables(host, nf_call)?;
         host.netns().run("nft", &[STATEFUL_FIREWALL])?;
     }
@@ -58,11 +58,11 @@ fn ensure_guest_is_served(lab: &Lab, bridge: &str) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn drain_breaks_no_connection() -> Result<()> {
-    let lab = bridged(pair(""), "1")?;
+    let lab = bridged(two_host_plan(""), "1")?;
     let _servers = serve(&lab)?;
     ensure_drain_is_harmless(&lab)?;
     for (client, vip) in [client_v4(1)[0], onemac_test_env::client_v6(1)[0]].into_iter().zip(VIPS) {
-        let (_, length) = ask_udp(lab.clients(), client, (vip, PORT).into(), 5000, PATIENCE)?;
+        let (_, length) = query_udp(lab.clients(), client, (vip, PORT).into(), 5000, PATIENCE)?;
         assert_eq!(length, 5000, "a fragmented datagram");
     }
     lab.host(1).netns().run("nft", &[KUBE_PROXY])?;
@@ -73,7 +73,7 @@ fn drain_breaks_no_connection() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn sysctl_may_change_while_connections_move() -> Result<()> {
-    let lab = bridged(pair("").link("multicast"), "0")?;
+    let lab = bridged(two_host_plan("").link("multicast"), "0")?;
     let _servers = serve(&lab)?;
     let mut connections = connect_clients(&lab)?;
     command(lab.host(1), "drain")?;
@@ -89,7 +89,8 @@ fn sysctl_may_change_while_connections_move() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn published_port_is_served_by_one_host() -> Result<()> {
-    let lab = bridged(pair("{ name: app, ports: [9000], protocols: [tcp, udp], track: always }"), "1")?;
+    let lab =
+        bridged(two_host_plan("{ name: app, ports: [9000], protocols: [tcp, udp], track: always }"), "1")?;
     let mut servers = Vec::new();
     for host in lab.hosts() {
         let container = Netns::create(&format!("{}c{}", lab.prefix(), host.name()))?;
@@ -109,7 +110,7 @@ fn published_port_is_served_by_one_host() -> Result<()> {
     let mut connections = Vec::new();
     for client in client_v4(20) {
         // This fails if a duplicate reply arrives.
-        ask_udp(lab.clients(), client, (VIPS[0], PORT).into(), 10, PATIENCE)?;
+        query_udp(lab.clients(), client, (VIPS[0], PORT).into(), 10, PATIENCE)?;
         connections.push(Connection::open(lab.clients(), client, (VIPS[0], PORT).into())?);
     }
     command(lab.host(1), "drain")?;
@@ -120,7 +121,7 @@ fn published_port_is_served_by_one_host() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn guest_on_another_bridge_reaches_the_cluster() -> Result<()> {
-    let lab = Lab::build(&pair(""))?;
+    let lab = Lab::build(&two_host_plan(""))?;
     let host = lab.host(1);
     let switch = shell(lab.switch().netns(), "ip -brief link show type bridge | cut -d' ' -f1 | head -1")?;
     lab.switch().netns().ip(&format!(

@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::numbered::{Clients, Load};
-use onemac_test_env::{Chatter, Host, Lab, Plan, Server, Snapshot, addr, neighbour_v4, owned_slices};
+use onemac_test_env::{
+    BackgroundSender, Host, Lab, Plan, Server, Snapshot, addr, neighbour_v4, owned_slices,
+};
 
 use super::support::*;
 
-const LOAD: Load = Load { v4: 30, v6: 30, every: Duration::from_millis(40) };
+const LOAD: Load = Load { v4: 30, v6: 30, interval: Duration::from_millis(40) };
 /// The beginning of Debian's `/etc/nftables.conf`.
 const RELOAD: &str =
     "flush ruleset; table inet filter { chain input { type filter hook input priority filter; }; }";
@@ -33,7 +35,7 @@ fn ensure_unnoticed(
     let mut switch = lab.switch().watch(lab.dir())?;
     let clients = Clients::start(lab.clients(), LOAD)?;
     // This generator sends from the unicast cluster MAC, which the other link modes do not use.
-    let _chatter = (!lab.definition().more.contains("link:")).then(|| Chatter::start(lab.host(1)));
+    let _chatter = (!lab.config().more.contains("link:")).then(|| BackgroundSender::start(lab.host(1)));
     let is_over = &AtomicBool::new(false);
     thread::scope(|scope| {
         let talk = |connection: &mut Connection| {
@@ -53,8 +55,8 @@ fn ensure_unnoticed(
     })?;
     let results = clients.stop()?;
     eprintln!("{} queries, {} lost", results.sent(), results.lost());
-    results.ensure_never_twice("around a flush")?;
-    let sightings = switch.sightings(addr::CLUSTER_MAC)?;
+    results.ensure_no_duplicates("around a flush")?;
+    let sightings = switch.changes_for_mac(addr::CLUSTER_MAC)?;
     ensure!(sightings.is_empty(), "the switch learned the cluster MAC: {sightings:?}");
     Ok(())
 }
@@ -80,7 +82,7 @@ fn ensure_reloads_are_harmless(plan: &Plan) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn twenty_reloads_reset_no_connection_and_duplicate_no_reply() -> Result<()> {
-    ensure_reloads_are_harmless(&pair(""))
+    ensure_reloads_are_harmless(&two_host_plan(""))
 }
 
 /// Flushes h1's rules while its agent cannot restore them, and leaves the host in that state for a while.
@@ -105,7 +107,7 @@ fn ensure_fenced_without_agent(plan: &Plan, signal: Signal) -> Result<(Lab, Vec<
 #[test]
 #[ignore = "needs root"]
 fn flushed_host_with_a_dead_agent_stays_silent() -> Result<()> {
-    let (lab, _servers) = ensure_fenced_without_agent(&pair(""), Signal::SIGKILL)?;
+    let (lab, _servers) = ensure_fenced_without_agent(&two_host_plan(""), Signal::SIGKILL)?;
     lab.host(1).start_agent()?;
     lab.wait_settled()?;
     wait_clean(&lab)
@@ -114,13 +116,13 @@ fn flushed_host_with_a_dead_agent_stays_silent() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn flushed_host_stays_silent_with_a_multicast_cluster_mac() -> Result<()> {
-    ensure_fenced_without_agent(&pair("").link("multicast"), Signal::SIGKILL).map(drop)
+    ensure_fenced_without_agent(&two_host_plan("").link("multicast"), Signal::SIGKILL).map(drop)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn flushed_host_with_a_hung_agent_stays_silent_and_clean_is_refused() -> Result<()> {
-    let (lab, _servers) = ensure_fenced_without_agent(&pair(""), Signal::SIGSTOP)?;
+    let (lab, _servers) = ensure_fenced_without_agent(&two_host_plan(""), Signal::SIGSTOP)?;
     let host = lab.host(1);
     let clean = host.onemac(&["clean"])?;
     ensure!(clean.code != 0 && clean.stderr.contains("agent"), "{clean:?}");
@@ -135,8 +137,8 @@ fn flushed_host_with_a_hung_agent_stays_silent_and_clean_is_refused() -> Result<
 #[test]
 #[ignore = "needs root"]
 fn loading_a_saved_ruleset_does_not_revive_its_slices() -> Result<()> {
-    let mut plan = pair("");
-    plan.definition.heartbeat = Some("20ms".into());
+    let mut plan = two_host_plan("");
+    plan.config.heartbeat = Some("20ms".into());
     let lab = Lab::build(&plan)?;
     lab.start_responders()?;
     let _servers = serve(&lab)?;
@@ -164,7 +166,7 @@ fn loading_a_saved_ruleset_does_not_revive_its_slices() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn second_nic_of_a_flushed_host_answers_no_arp_request_for_the_vip() -> Result<()> {
-    let lab = Lab::build(&pair(""))?;
+    let lab = Lab::build(&two_host_plan(""))?;
     let host = lab.host(1);
     let bridge = shell(lab.switch().netns(), "ip -brief link show type bridge | cut -d' ' -f1 | head -1")?;
     lab.switch().netns().ip(&format!(
@@ -190,7 +192,7 @@ fn second_nic_of_a_flushed_host_answers_no_arp_request_for_the_vip() -> Result<(
 #[test]
 #[ignore = "needs root"]
 fn removed_tc_filters_are_restored() -> Result<()> {
-    let lab = Lab::build(&pair(""))?;
+    let lab = Lab::build(&two_host_plan(""))?;
     let _servers = serve(&lab)?;
     let netns = lab.host(1).netns();
     let filters = || shell(netns, "tc filter show dev onemac0 ingress; tc filter show dev onemac0 egress");

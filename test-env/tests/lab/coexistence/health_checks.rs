@@ -39,7 +39,7 @@ fn ensure_checks_are_right_behind(rules: &str) -> Result<()> {
     ];
     let services =
         services.map(|(service, check)| format!("{{ name: {service}, check: {{ {check}, interval: 1s }} }}"));
-    let lab = Lab::build(&pair(&services.join(", ")))?;
+    let lab = Lab::build(&two_host_plan(&services.join(", ")))?;
     let start_servers = |host: &Host| {
         host.start_nameserver()?;
         (9000..=9003).map(|port| host.start_server(port)).collect::<Result<Vec<_>>>()
@@ -49,11 +49,11 @@ fn ensure_checks_are_right_behind(rules: &str) -> Result<()> {
     let _other_servers = start_servers(lab.host(2))?;
     lab.start_agents()?;
     wait_health(&lab, lab.host(2), true)?;
-    wait_local_clients_get(&lab, host, "h2")?;
+    wait_local_clients_served_by(&lab, host, "h2")?;
     wait_health(&lab, host, false)?;
     let _servers = start_servers(host)?;
     wait_health(&lab, host, true)?;
-    wait_local_clients_get(&lab, host, "h1")
+    wait_local_clients_served_by(&lab, host, "h1")
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn checks_work_with_connmark_restore() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn check_passes_for_server_bound_to_service_interface() -> Result<()> {
-    let lab = Lab::build(&pair("{ name: app, ports: [9000], check: { type: tcp, interval: 1s } }"))?;
+    let lab = Lab::build(&two_host_plan("{ name: app, ports: [9000], check: { type: tcp, interval: 1s } }"))?;
     let host = lab.host(1);
     let _listener = host.netns().within(|| {
         let socket = Socket::new(Domain::IPV6, Type::STREAM, None)?;

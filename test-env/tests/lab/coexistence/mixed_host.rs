@@ -10,7 +10,7 @@ use super::software::*;
 use super::support::*;
 
 fn plan() -> Plan {
-    pair(&format!(
+    two_host_plan(&format!(
         "{{ name: app, ports: [{PORT}], protocols: [tcp, udp], check: {{ type: tcp, interval: 1s }} }}, \
          {{ name: container, ports: [{PUBLISHED}], vips: [{}], check: {{ type: tcp, interval: 1s }} }}",
         VIPS[0]
@@ -61,8 +61,8 @@ fn ensure_coexistence(agent_starts_first: bool) -> Result<()> {
     let _servers = lab.hosts().iter().map(|host| host.start_server(PORT)).collect::<Result<Vec<_>>>()?;
     if agent_starts_first {
         lab.start_agents()?;
-        wait_local_clients_get(&lab, lab.host(1), "h1")?;
-        wait_local_clients_get(&lab, lab.host(2), "h2")?;
+        wait_local_clients_served_by(&lab, lab.host(1), "h1")?;
+        wait_local_clients_served_by(&lab, lab.host(2), "h2")?;
     }
     let _software = start_software(&lab, lab.hosts())?;
     if !agent_starts_first {

@@ -1,7 +1,7 @@
 //! Tests that the agent works with any routing policy and leaves it unchanged.
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, Snapshot, addr, client_v4, fetch_tcp, warns_of};
+use onemac_test_env::{Host, Lab, Snapshot, addr, client_v4, fetch_tcp, has_warning};
 
 use super::software::{BEHIND_TUNNEL, source_routing, wg_quick};
 use super::support::*;
@@ -20,7 +20,7 @@ fn ensure_reachable(lab: &Lab, host: &Host) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn default_rule_priority_is_unaffected() -> Result<()> {
-    let lab = Lab::build(&pair(""))?;
+    let lab = Lab::build(&two_host_plan(""))?;
     let (host, reference) = (lab.host(1), lab.host(2));
     source_routing(reference)?;
     let expected = rules(reference)?;
@@ -41,7 +41,7 @@ fn default_rule_priority_is_unaffected() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn wg_quick_with_a_default_route_starts_after_the_agent() -> Result<()> {
-    let lab = Lab::build(&pair(CHECKED))?;
+    let lab = Lab::build(&two_host_plan(CHECKED))?;
     let _servers = serve(&lab)?;
     let _tunnels = wg_quick(&lab, lab.hosts())?;
     for host in lab.hosts() {
@@ -56,7 +56,7 @@ fn wg_quick_with_a_default_route_starts_after_the_agent() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn local_rule_may_be_moved() -> Result<()> {
-    let lab = Lab::build(&pair(CHECKED))?;
+    let lab = Lab::build(&two_host_plan(CHECKED))?;
     let _servers = serve(&lab)?;
     for host in lab.hosts() {
         shell(
@@ -74,7 +74,7 @@ fn local_rule_may_be_moved() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn cleans_up_routing_policy_of_release_0_2_0() -> Result<()> {
-    let lab = Lab::build(&pair(CHECKED))?;
+    let lab = Lab::build(&two_host_plan(CHECKED))?;
     let host = lab.host(1);
     source_routing(host)?;
     let (before, rules_before) = (Snapshot::take(host.netns())?, rules(host)?);
@@ -113,13 +113,13 @@ fn cleans_up_routing_policy_of_release_0_2_0() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn strict_rp_filter_is_reported_only_if_it_drops_clients() -> Result<()> {
-    let lab = Lab::build(&pair(""))?;
+    let lab = Lab::build(&two_host_plan(""))?;
     let host = lab.host(1);
     source_routing(host)?;
     host.netns().sysctl(&[("net.ipv4.conf.eth0.rp_filter", "1"), ("net.ipv4.conf.all.rp_filter", "1")])?;
     host.netns().ip("link add uplink type veth peer name far\nlink set uplink up\nlink set far up\n\
          addr add 10.5.0.2/24 dev uplink\nroute replace default via 10.5.0.1")?;
-    let doctor = host.onemac(&["doctor", &host.definition_path().display().to_string(), "--host", "h1"])?;
+    let doctor = host.onemac(&["doctor", &host.config_path().display().to_string(), "--host", "h1"])?;
     ensure!(doctor.code == 0, "{}", doctor.stdout);
     let _servers = serve(&lab)?;
     ensure_drain_is_harmless(&lab)?;
@@ -134,14 +134,14 @@ fn strict_rp_filter_is_reported_only_if_it_drops_clients() -> Result<()> {
     wait_clean(&lab)?;
 
     host.netns().ip("route del 198.18.0.0/22")?;
-    lab.wait_until("the warning", PATIENCE, || Ok(warns_of(&host.status()?, "rp_filter"))).map(drop)
+    lab.wait_until("the warning", PATIENCE, || Ok(has_warning(&host.status()?, "rp_filter"))).map(drop)
 }
 
 /// A VIP is a local address, so a reply from another host fails any strict source address check.
 #[test]
 #[ignore = "needs root"]
 fn local_clients_get_replies_behind_a_reverse_path_rule() -> Result<()> {
-    let lab = Lab::build(&pair(""))?;
+    let lab = Lab::build(&two_host_plan(""))?;
     let firewall = "table inet strict { chain prerouting { type filter hook prerouting priority raw;
         icmpv6 type { nd-router-advert, nd-neighbor-solicit } accept; fib saddr . mark . iif oif missing drop; }; }";
     lab.host(1).netns().run("nft", &[firewall])?;

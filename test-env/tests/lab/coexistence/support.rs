@@ -6,17 +6,17 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Lab, Netns, Plan, Server, addr, ask_udp, client_v4, client_v6, connect_from};
+use onemac_test_env::{Host, Lab, Netns, Plan, Server, addr, client_v4, client_v6, connect_from, query_udp};
 
 pub const PATIENCE: Duration = Duration::from_secs(40);
 pub const PORT: u16 = 9000;
 pub const VIPS: [IpAddr; 2] = [IpAddr::V4(addr::VIP4), IpAddr::V6(addr::VIP6)];
 
 /// Returns a plan for two hosts with the given services, written in YAML flow style.
-pub fn pair(services: &str) -> Plan {
+pub fn two_host_plan(services: &str) -> Plan {
     let mut plan = Plan::hosts(2).lease("3s");
     if !services.is_empty() {
-        plan.definition.more = format!("services: [{services}]\n");
+        plan.config.more = format!("services: [{services}]\n");
     }
     plan
 }
@@ -57,13 +57,13 @@ pub fn any_source(vip: IpAddr) -> IpAddr {
 }
 
 /// Waits until local clients on `host` are served by `server`, over TCP and UDP and at both VIPs.
-pub fn wait_local_clients_get(lab: &Lab, host: &Host, server: &str) -> Result<()> {
+pub fn wait_local_clients_served_by(lab: &Lab, host: &Host, server: &str) -> Result<()> {
     let what = format!("{server} to serve the programs on {}", host.name());
     lab.wait_until(&what, PATIENCE, || {
         for vip in VIPS {
             // The datagram is large enough to be fragmented when it is sent to another host.
             let (by, _) =
-                ask_udp(host.netns(), any_source(vip), (vip, PORT).into(), 3000, Duration::from_secs(2))?;
+                query_udp(host.netns(), any_source(vip), (vip, PORT).into(), 3000, Duration::from_secs(2))?;
             ensure!(by == server, "{by} replies at {vip}");
             let mut connection = Connection::open(host.netns(), any_source(vip), (vip, PORT).into())?;
             ensure!(connection.host == server, "{} accepts at {vip}", connection.host);
@@ -120,9 +120,9 @@ pub fn ensure_drain_is_harmless(lab: &Lab) -> Result<()> {
     command(lab.host(1), "drain")?;
     lab.wait_settled()?;
     ensure_alive(&mut connections).context("after the drain")?;
-    wait_local_clients_get(lab, lab.host(1), "h2")?;
+    wait_local_clients_served_by(lab, lab.host(1), "h2")?;
     command(lab.host(1), "resume")?;
     lab.wait_settled()?;
     ensure_alive(&mut connections).context("after the resume")?;
-    wait_local_clients_get(lab, lab.host(1), "h1")
+    wait_local_clients_served_by(lab, lab.host(1), "h1")
 }

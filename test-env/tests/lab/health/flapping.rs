@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::cluster::{DNS, PATIENCE, start, told, wait_owned};
+use super::cluster::{DNS, PATIENCE, service_status, start, wait_owned};
 
 /// Maximum number of failures to inject. The hold-down time doubles with each one. A machine stall may hide one
 /// hold-down, but the next is longer still.
@@ -19,7 +19,7 @@ fn hold_down_grows_for_flapping_server() -> Result<()> {
         flapping.kill_nameserver();
         let mut held = 0;
         lab.wait_until("h2 to be ill", PATIENCE, || {
-            let told = told(flapping, "dns")?;
+            let told = service_status(flapping, "dns")?;
             held = told["held_out_s"].as_u64().unwrap_or(0);
             Ok(told["healthy"] == false)
         })?;
@@ -32,7 +32,7 @@ fn hold_down_grows_for_flapping_server() -> Result<()> {
         if third {
             let text = flapping.onemac(&["status"])?.stdout;
             ensure!(text.contains("dns") && text.contains("is flapping; held down for another"), "{text}");
-            let told = told(flapping, "dns")?;
+            let told = service_status(flapping, "dns")?;
             ensure!(told["held_out_s"].as_u64() > Some(0) && told["owned"] == 0, "{told}");
         }
         wait_owned(&lab, "dns", &[512, 512])?;

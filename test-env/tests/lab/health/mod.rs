@@ -1,13 +1,13 @@
 //! Tests services with health checks. A host loses only those services that are unhealthy on it.
 
 mod certificates;
+mod check_load;
 mod cluster;
 mod dashboard;
-mod disturbance;
 mod flapping;
-mod illnesses;
 mod restart;
-mod worst;
+mod server_faults;
+mod slow_checks;
 
 use std::collections::BTreeMap;
 use std::thread::sleep;
@@ -15,36 +15,39 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::dns::Prober;
-use onemac_test_env::tcp::Crowd;
-use onemac_test_env::web::Visitors;
+use onemac_test_env::tcp::ConnectionPool;
+use onemac_test_env::web::HttpClients;
 use onemac_test_env::{Host, Lab};
 
-use cluster::{DNS, ECHO, PATIENCE, WEB, build, owned, standings, start, start_webs, wait_left, wait_owned};
+use cluster::{
+    DNS, ECHO, PATIENCE, WEB, build, owned_per_host, reported_service_states, start, start_web_servers,
+    wait_owned, wait_service_moved_off,
+};
 
 #[test]
 #[ignore = "needs root"]
 fn nameserver_failure_moves_only_dns_service() -> Result<()> {
     let lab = build(4, &format!("{DNS}{WEB}{ECHO}"))?;
-    let (_authority, webs) = start_webs(&lab)?;
+    let (_authority, webs) = start_web_servers(&lab)?;
     lab.start_agents()?;
     for service in ["dns", "web", "echo"] {
         wait_owned(&lab, service, &[256; 4])?;
     }
-    let crowd = Crowd::open(&lab, 60)?;
-    let mut visitors = Visitors::come(lab.clients(), 30)?;
-    ensure!(visitors.on("h2") > 0, "no visitor is on h2");
+    let crowd = ConnectionPool::open(&lab, 60)?;
+    let mut visitors = HttpClients::connect(lab.clients(), 30)?;
+    ensure!(visitors.connections_to("h2") > 0, "no visitor is on h2");
     let prober = Prober::new(lab.clients(), 60, 60);
-    prober.udp()?.ensure_once("before")?;
+    prober.udp()?.ensure_answered_once("before")?;
 
     let here = lab.host(2);
     here.kill_nameserver();
-    wait_left(&lab, here, "dns", ":53")?;
+    wait_service_moved_off(&lab, here, "dns", ":53")?;
     for service in ["web", "echo"] {
         wait_owned(&lab, service, &[256; 4])?;
     }
-    visitors.ask()?;
-    prober.udp()?.ensure_once("without h2's nameserver, by UDP")?;
-    prober.tcp()?.ensure_once("without h2's nameserver, by TCP")?;
+    visitors.request()?;
+    prober.udp()?.ensure_answered_once("without h2's nameserver, by UDP")?;
+    prober.tcp()?.ensure_answered_once("without h2's nameserver, by TCP")?;
     let checked = here.onemac(&["status", "--check", "--service", "dns"])?;
     ensure!(checked.code == 1 && checked.stdout.contains("unhealthy"), "{checked:?}");
     for (host, service) in [(2, "echo"), (1, "dns")] {
@@ -56,11 +59,11 @@ fn nameserver_failure_moves_only_dns_service() -> Result<()> {
 
     here.start_nameserver()?;
     wait_owned(&lab, "dns", &[256; 4])?;
-    prober.udp()?.ensure_once("after the return")?;
-    visitors.ask()?;
+    prober.udp()?.ensure_answered_once("after the return")?;
+    visitors.request()?;
     crowd.wait_unbroken("an illness of another service", PATIENCE)?;
     drop(webs);
-    ensure!(visitors.ask().is_err(), "visitors do not notice that their servers are gone");
+    ensure!(visitors.request().is_err(), "visitors do not notice that their servers are gone");
     Ok(())
 }
 
@@ -75,7 +78,7 @@ fn all_failed_policy_applies_when_no_host_is_healthy() -> Result<()> {
         lab.wait_until("both to be ill", PATIENCE, || {
             for host in ["h1", "h2"] {
                 ensure!(
-                    standings(&lab, host, "dns")?.iter().all(|s| s["healthy"] == false),
+                    reported_service_states(&lab, host, "dns")?.iter().all(|s| s["healthy"] == false),
                     "{host} is well"
                 );
             }
@@ -84,7 +87,7 @@ fn all_failed_policy_applies_when_no_host_is_healthy() -> Result<()> {
         wait_owned(&lab, "dns", &[wanted; 2])?;
         lab.start_nameservers()?;
         wait_owned(&lab, "dns", &[512; 2])?;
-        Prober::new(lab.clients(), 20, 20).udp()?.ensure_once(all_failed)?;
+        Prober::new(lab.clients(), 20, 20).udp()?.ensure_answered_once(all_failed)?;
     }
     Ok(())
 }
@@ -106,7 +109,9 @@ fn single_mode_follows_host_preference() -> Result<()> {
         lab.host(1).start_nameserver()?;
         lab.host(3).start_nameserver()?;
         lab.wait_until("the others to stand by", PATIENCE, || {
-            let told = [standings(&lab, "h1", "dns")?, standings(&lab, "h3", "dns")?].concat();
+            let told =
+                [reported_service_states(&lab, "h1", "dns")?, reported_service_states(&lab, "h3", "dns")?]
+                    .concat();
             let all = told.iter().all(|s| s["why"].as_str().is_some_and(|why| why.contains("standby")));
             ensure!(all, "{told:?}");
             Ok(true)
@@ -115,7 +120,7 @@ fn single_mode_follows_host_preference() -> Result<()> {
         let prober = Prober::new(lab.clients(), 30, 30);
         let served_by = |when: &str, who: &str| -> Result<()> {
             let log = prober.udp()?;
-            log.ensure_once(when)?;
+            log.ensure_answered_once(when)?;
             let shares: BTreeMap<_, _> = log.shares();
             ensure!(shares.keys().eq([who]), "{when}: {shares:?}");
             Ok(())
@@ -130,7 +135,7 @@ fn single_mode_follows_host_preference() -> Result<()> {
         wait_owned(&lab, "dns", &after)?;
         // Check that this state is stable.
         sleep(Duration::from_secs(2));
-        ensure!(owned(&lab, "dns")? == after, "{:?}", owned(&lab, "dns")?);
+        ensure!(owned_per_host(&lab, "dns")? == after, "{:?}", owned_per_host(&lab, "dns")?);
 
         lab.host(3).kill_nameserver();
         wait_owned(&lab, "dns", &[0, 1024, 0])?;
@@ -152,14 +157,14 @@ fn preempt_delay_postpones_takeover() -> Result<()> {
     wait_until_owner(&lab, 1)?;
     lab.host(2).power_on()?;
     lab.wait_until("h2 to wait", PATIENCE, || {
-        let told = standings(&lab, "h2", "dns")?;
+        let told = reported_service_states(&lab, "h2", "dns")?;
         ensure!(
             told.iter().any(|s| s["why"].as_str().is_some_and(|why| why.contains("preempt_delay"))),
             "{told:?}"
         );
         Ok(true)
     })?;
-    prober.udp()?.ensure_once("while h2 waits")?;
+    prober.udp()?.ensure_answered_once("while h2 waits")?;
     wait_owned(&lab, "dns", &[0, 1024])?;
     Ok(())
 }

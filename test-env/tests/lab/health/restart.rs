@@ -9,7 +9,8 @@ use onemac_test_env::{Host, Lab};
 use serde_json::Value;
 
 use super::cluster::{
-    DNS, ECHO, PATIENCE, close_to_checks, open_to_checks, owned, start, told, wait_left, wait_owned,
+    DNS, ECHO, PATIENCE, block_health_checks, owned_per_host, service_status, start, unblock_health_checks,
+    wait_owned, wait_service_moved_off,
 };
 
 #[test]
@@ -20,36 +21,36 @@ fn restart_preserves_health_state() -> Result<()> {
     let lab = start(3, &format!("{dns}{ECHO}"))?;
     lab.wait_settled()?;
     lab.host(2).kill_nameserver();
-    wait_left(&lab, lab.host(2), "dns", ":53")?;
-    let (dns, echo) = (owned(&lab, "dns")?, owned(&lab, "echo")?);
+    wait_service_moved_off(&lab, lab.host(2), "dns", ":53")?;
+    let (dns, echo) = (owned_per_host(&lab, "dns")?, owned_per_host(&lab, "echo")?);
 
     // If a slice moved even briefly, a client would get a reply from another host or no reply at all.
     let watch = Prober::new(lab.clients(), 60, 60).watch(Duration::from_millis(200))?;
     for host in lab.hosts() {
         let before = host.status()?;
         // The service was healthy, but its next checks will fail.
-        close_to_checks(host)?;
+        block_health_checks(host)?;
         let ended = host.onemac(&["restart"])?;
         ensure!(ended.code == 0, "{ended:?}");
         lab.wait_settled()?;
         let after = host.status()?;
         ensure!(before["run"] != after["run"] && before["incarnation"] == after["incarnation"], "{after}");
-        ensure!(owned(&lab, "dns")? == dns, "slices have moved");
-        open_to_checks(host)?;
-        wait_left(&lab, lab.host(2), "dns", "unhealthy: ")?;
+        ensure!(owned_per_host(&lab, "dns")? == dns, "slices have moved");
+        unblock_health_checks(host)?;
+        wait_service_moved_off(&lab, lab.host(2), "dns", "unhealthy: ")?;
     }
     let log = watch.stop()?;
-    log.ensure_never_twice("through the restarts")?;
+    log.ensure_no_duplicates("through the restarts")?;
     ensure!(log.lost() == 0, "{} of {} queries were lost", log.lost(), log.queries());
     for client in &log.clients {
-        let answers = client.queries.iter().flat_map(|query| &query.answers);
-        let hosts: BTreeSet<_> = answers.map(|answer| &answer.who).collect();
+        let answers = client.queries.iter().flat_map(|query| &query.replies);
+        let hosts: BTreeSet<_> = answers.map(|answer| &answer.host).collect();
         ensure!(hosts.len() == 1, "{} was served by {hosts:?}", client.client);
     }
-    ensure!(owned(&lab, "dns")? == dns && owned(&lab, "echo")? == echo, "slices moved");
+    ensure!(owned_per_host(&lab, "dns")? == dns && owned_per_host(&lab, "echo")? == echo, "slices moved");
 
     lab.host(2).start_nameserver()?;
-    lab.wait_until("h2 to serve again", PATIENCE, || Ok(owned(&lab, "dns")?[1] > 300)).map(drop)
+    lab.wait_until("h2 to serve again", PATIENCE, || Ok(owned_per_host(&lab, "dns")?[1] > 300)).map(drop)
 }
 
 #[test]
@@ -65,8 +66,8 @@ fn reload_adds_changes_and_removes_checks() -> Result<()> {
         "  - name: mirror\n    ports: [9001]\n    check: { type: tcp, interval: 300ms, timeout: 300ms }\n";
     let changed = DNS.replace("record: TXT", "record: TXT, answer: served");
     reload(&lab, &format!("{changed}{added}"))?;
-    wait_left(&lab, lab.host(2), "dns", "returned fresh instead of served")?;
-    wait_left(&lab, lab.host(2), "mirror", "connection refused")?;
+    wait_service_moved_off(&lab, lab.host(2), "dns", "returned fresh instead of served")?;
+    wait_service_moved_off(&lab, lab.host(2), "mirror", "connection refused")?;
 
     // With its check removed, the DNS service counts as healthy. The removed service no longer appears in any host's
     // status.
@@ -74,7 +75,7 @@ fn reload_adds_changes_and_removes_checks() -> Result<()> {
         DNS.lines().filter(|line| !line.contains("check:")).map(|l| format!("{l}\n")).collect();
     reload(&lab, &unchecked)?;
     wait_owned(&lab, "dns", &[512, 512])?;
-    let told = told(lab.host(2), "dns")?;
+    let told = service_status(lab.host(2), "dns")?;
     ensure!(told["healthy"] == true && told["why"] == Value::Null, "{told}");
     for host in lab.hosts() {
         let status = host.status()?;
@@ -85,10 +86,10 @@ fn reload_adds_changes_and_removes_checks() -> Result<()> {
 
 /// Reloads every host with the given services.
 fn reload(lab: &Lab, services: &str) -> Result<()> {
-    let mut definition = lab.definition().clone();
-    definition.more = format!("services:\n{services}");
+    let mut config = lab.config().clone();
+    config.more = format!("services:\n{services}");
     let reload = |host: &Host| {
-        host.write_definition(&definition)?;
+        host.write_config(&config)?;
         let ended = host.onemac(&["reload"])?;
         ensure!(ended.code == 0, "{ended:?}");
         Ok(())

@@ -88,7 +88,7 @@ fn run(setup: &Setup, program: Program) -> Result<()> {
     for host in lab.hosts() {
         nodes.push(Node::start(host, setup, program)?);
         lab.wait_until("a host serves", PATIENCE, || {
-            Ok(!probe.who_serves(Duration::from_millis(300)).contains('-'))
+            Ok(!probe.serving_hosts(Duration::from_millis(300)).contains('-'))
         })?;
     }
     let settle = || if program == Program::Onemac { lab.wait_settled().map(drop) } else { Ok(()) };
@@ -132,7 +132,7 @@ fn import(lab: &Lab, setup: &Setup, is_shared_file: bool) -> Result<()> {
         true => yaml.replace("timing: {", "timing: { lease: 3s,"),
         false => yaml + "timing: { lease: 3s }\n",
     };
-    lab.hosts().iter().try_for_each(|host| Ok(fs::write(host.definition_path(), &yaml)?))
+    lab.hosts().iter().try_for_each(|host| Ok(fs::write(host.config_path(), &yaml)?))
 }
 
 /// A running host.
@@ -189,8 +189,8 @@ impl<'a> Node<'a> {
             return Self::prepare(host, setup);
         }
         // A new interface has none of the addresses that keepalived left behind.
-        host.pull_card()?;
-        host.put_card(None)?;
+        host.remove_nic()?;
+        host.add_nic(None)?;
         host.set_gossip_cable(true)?;
         Self::start(host, setup, program)
     }

@@ -26,13 +26,13 @@ fn guide_cutover_and_rollback_under_traffic() -> Result<()> {
     let mut pair = Pair { lab: &lab, keepalived: [None, None] };
     for (index, host) in lab.hosts().iter().enumerate() {
         write_config(host, index, &read_template("unicast")?)?;
-        fs::remove_file(host.definition_path())?;
+        fs::remove_file(host.config_path())?;
         fs::remove_file(host.dir().join("secret.key"))?;
         pair.keepalived[index] = Some(start_keepalived(host)?);
     }
     lab.start_responders()?;
     let clients =
-        Clients::start(lab.clients(), Load { v4: CLIENTS, v6: 0, every: Duration::from_millis(20) })?;
+        Clients::start(lab.clients(), Load { v4: CLIENTS, v6: 0, interval: Duration::from_millis(20) })?;
     let wait_for_master = |what: &str| {
         let since = Instant::now();
         lab.wait_until(what, PATIENCE, || {
@@ -58,7 +58,7 @@ fn guide_cutover_and_rollback_under_traffic() -> Result<()> {
         wait_for_master(section)?;
         for (host, keepalived) in lab.hosts().iter().zip(&pair.keepalived) {
             ensure!(
-                host.agent_is_living() == under_onemac && keepalived.is_none() == under_onemac,
+                host.agent_is_running() == under_onemac && keepalived.is_none() == under_onemac,
                 "{section}: {}",
                 host.name()
             );
@@ -69,9 +69,9 @@ fn guide_cutover_and_rollback_under_traffic() -> Result<()> {
     }
 
     let results = clients.stop()?;
-    results.ensure_never_twice("the migration")?;
+    results.ensure_no_duplicates("the migration")?;
     for (section, start, end) in spans {
-        let outage = results.longest_silence(start, end).map_or(Duration::ZERO, |silence| silence.length);
+        let outage = results.longest_outage(start, end).map_or(Duration::ZERO, |silence| silence.length);
         eprintln!("{section}: longest outage of any client: {} ms", outage.as_millis());
         ensure!(outage < MAX_OUTAGE, "{section}: an outage of {outage:?}");
     }

@@ -46,7 +46,7 @@ impl<'a> Probe<'a> {
         let mut since = None;
         let waited = self.lab.wait_until(&format!("`{expected}` {stage}"), PATIENCE, || {
             thread::sleep(Duration::from_millis(200));
-            let found = self.who_serves(timeout);
+            let found = self.serving_hosts(timeout);
             since = (found == expected).then(|| since.unwrap_or_else(Instant::now));
             ensure!(found == expected, "found `{found}`");
             Ok(since.is_some_and(|since| since.elapsed() >= STABLE))
@@ -54,7 +54,7 @@ impl<'a> Probe<'a> {
         waited.map(drop)
     }
 
-    pub fn who_serves(&self, timeout: Duration) -> String {
+    pub fn serving_hosts(&self, timeout: Duration) -> String {
         let fetch = |netns, clients: Vec<IpAddr>, vip: IpAddr| {
             let replies = clients
                 .into_iter()
@@ -73,12 +73,12 @@ impl<'a> Probe<'a> {
             Clients::SecondSubnet => {
                 fetch(self.lab.neighbour(), vec![SECOND_SUBNET_CLIENT.into()], SECOND_SUBNET_VIP.into())
             }
-            Clients::Lan => self.who_forwards(timeout).unwrap_or_else(|_| "-".into()),
+            Clients::Lan => self.forwarding_host(timeout).unwrap_or_else(|_| "-".into()),
         }
     }
 
     /// Each host masquerades with its own address, 10.77.0.11 for h1.
-    fn who_forwards(&self, timeout: Duration) -> Result<String> {
+    fn forwarding_host(&self, timeout: Duration) -> Result<String> {
         let (near, far) = self.session.as_ref().context("no session")?;
         for socket in [near, far] {
             // Discard datagrams that were delayed by a failover.

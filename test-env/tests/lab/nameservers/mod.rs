@@ -16,17 +16,17 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use onemac_test_env::{
-    Hopeless, Host, Lab, Netns, Plan, Process, addr, client_v4, client_v6, neighbour_v4, neighbour_v6, run,
+    FatalError, Host, Lab, Netns, Plan, Process, addr, client_v4, client_v6, neighbour_v4, neighbour_v6, run,
 };
 use serde_json::Value;
 
-use primary::{Onward, Primary};
-use program::{BIND, KNOT, NSD, POWERDNS, Program, UNBOUND};
-use suite::Question;
+use primary::{DownstreamSecondary, Primary};
+use program::{BIND, KNOT, NSD, Nameserver, POWERDNS, UNBOUND};
+use suite::Query;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Conntrack timeouts, in seconds, that are long enough to keep entries until the test reads them.
-const KEPT: &[(&str, &str)] = &[
+const CONNTRACK_TIMEOUTS: &[(&str, &str)] = &[
     ("net.netfilter.nf_conntrack_udp_timeout", "3600"),
     ("net.netfilter.nf_conntrack_udp_timeout_stream", "3600"),
     ("net.netfilter.nf_conntrack_tcp_timeout_time_wait", "3600"),
@@ -39,50 +39,50 @@ const MOVES: usize = 2;
 #[test]
 #[ignore = "needs root"]
 fn knot_works_with_guide_config() -> Result<()> {
-    try_out(&KNOT)
+    test_nameserver(&KNOT)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn nsd_works_with_guide_config() -> Result<()> {
-    try_out(&NSD)
+    test_nameserver(&NSD)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn bind_works_with_guide_config() -> Result<()> {
-    try_out(&BIND)
+    test_nameserver(&BIND)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn powerdns_works_with_guide_config() -> Result<()> {
-    try_out(&POWERDNS)
+    test_nameserver(&POWERDNS)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn unbound_works_with_guide_config() -> Result<()> {
-    try_out(&UNBOUND)
+    test_nameserver(&UNBOUND)
 }
 
-fn try_out(program: &Program) -> Result<()> {
+fn test_nameserver(program: &Nameserver) -> Result<()> {
     let mut plan = Plan::hosts(3);
-    plan.definition.more = format!("{}\n", page::block("/etc/onemac/cluster.yaml")?);
+    plan.config.more = format!("{}\n", page::block("/etc/onemac/cluster.yaml")?);
     let lab = Lab::build(&plan)?;
-    try_in(&lab, program).inspect_err(|_| {
+    run_checks(&lab, program).inspect_err(|_| {
         for host in lab.hosts() {
             eprintln!("---- {}: {}", host.name(), program.log(host));
         }
     })
 }
 
-fn try_in(lab: &Lab, program: &Program) -> Result<()> {
+fn run_checks(lab: &Lab, program: &Nameserver) -> Result<()> {
     for host in lab.hosts() {
-        host.netns().sysctl(KEPT)?;
+        host.netns().sysctl(CONNTRACK_TIMEOUTS)?;
     }
     let primary = Primary::start(lab)?;
-    let onward = Onward::listen(lab)?;
+    let onward = DownstreamSecondary::listen(lab)?;
     let tls = certificate(lab)?;
     // Start the servers before the agents, while the VIPs do not exist yet.
     let start = |size: &str| {
@@ -93,7 +93,7 @@ fn try_in(lab: &Lab, program: &Program) -> Result<()> {
     lab.wait_settled()?;
     let trial = Trial::new(lab, program)?;
     trial.wait_until_served("the agents have started")?;
-    trial.same_answers(&suite::questions(program.tls.then(|| tls.join("tls.pem")).as_deref()))?;
+    trial.same_answers(&suite::standard_queries(program.tls.then(|| tls.join("tls.pem")).as_deref()))?;
     trial.same_counts()?;
     trial.untracked()?;
     if program.cookies {
@@ -115,7 +115,7 @@ fn try_in(lab: &Lab, program: &Program) -> Result<()> {
     }
     let _servers: Vec<Process> = start("4096")?;
     trial.wait_until_served("the servers have started anew")?;
-    trial.same_answers(&suite::in_fragments())?;
+    trial.same_answers(&suite::fragmented_queries())?;
     trial.through_moves()
 }
 
@@ -156,18 +156,18 @@ fn own(host: &Host, like: IpAddr) -> IpAddr {
 
 struct Trial<'a> {
     lab: &'a Lab,
-    program: &'a Program,
+    program: &'a Nameserver,
     /// Remote clients, and LAN machines that may transfer the zone. Both lists cover every host and address family.
     clients: Vec<Client<'a>>,
     secondaries: Vec<Client<'a>>,
 }
 
 impl<'a> Trial<'a> {
-    fn new(lab: &'a Lab, program: &'a Program) -> Result<Self> {
+    fn new(lab: &'a Lab, program: &'a Nameserver) -> Result<Self> {
         let near6 = neighbour_v6(50).into_iter().map(IpAddr::from).collect();
         let near4 = neighbour_v4(50).into_iter().map(IpAddr::from).collect();
         let of_both = |four, six, each| {
-            Ok::<_, anyhow::Error>([of_every_host(lab, four, each)?, of_every_host(lab, six, each)?])
+            Ok::<_, anyhow::Error>([clients_per_host(lab, four, each)?, clients_per_host(lab, six, each)?])
         };
         Ok(Self {
             lab,
@@ -182,16 +182,16 @@ impl<'a> Trial<'a> {
         self.lab
             .wait_until(&format!("answers after {when}"), PATIENCE, || {
                 for client in &self.clients {
-                    self.ask(client, client.vip(), &suite::short())?;
-                    self.ask(client, client.own(), &suite::short())?;
+                    self.query(client, client.vip(), &suite::basic_queries())?;
+                    self.query(client, client.own(), &suite::basic_queries())?;
                 }
                 Ok(true)
             })
             .map(drop)
     }
 
-    fn ask(&self, client: &Client, server: IpAddr, questions: &[Question]) -> Result<Vec<suite::Answer>> {
-        let answers = suite::ask(self.lab.clients(), client.address, server, questions)
+    fn query(&self, client: &Client, server: IpAddr, questions: &[Query]) -> Result<Vec<suite::Response>> {
+        let answers = suite::send_queries(self.lab.clients(), client.address, server, questions)
             .with_context(|| format!("{}, {}", self.program.name, client.host.name()))?;
         for answer in &answers {
             ensure!(
@@ -205,11 +205,11 @@ impl<'a> Trial<'a> {
     }
 
     /// Checks that all clients get the same responses, both from the VIP and from their host's own address.
-    fn same_answers(&self, questions: &[Question]) -> Result<()> {
-        let mut first: Option<Vec<suite::Answer>> = None;
+    fn same_answers(&self, questions: &[Query]) -> Result<()> {
+        let mut first: Option<Vec<suite::Response>> = None;
         for client in &self.clients {
             for server in [client.vip(), client.own()] {
-                let answers = self.ask(client, server, questions)?;
+                let answers = self.query(client, server, questions)?;
                 let like = first.get_or_insert_with(|| answers.clone());
                 for (answer, like) in answers.iter().zip(like) {
                     let (mut answer, mut like) = (answer.clone(), like.clone());
@@ -282,7 +282,7 @@ impl<'a> Trial<'a> {
         let Client { address, .. } = self.clients[0];
         let clients = self.lab.clients();
         let ask = |host: usize, cookie: &str| {
-            suite::ask_with_cookie(clients, address, own(self.lab.host(host), address), cookie)
+            suite::query_with_cookie(clients, address, own(self.lab.host(host), address), cookie)
         };
         for other in [2, 3] {
             self.lab.wait_until("two hosts to make a cookie in the same second", PATIENCE, || {
@@ -292,7 +292,7 @@ impl<'a> Trial<'a> {
                 // 9018, section 4).
                 let same_second = one[24..32] == two[24..32];
                 if same_second && one != two {
-                    return Err(Hopeless(format!("cookies of h1 and h{other} differ: {one}, {two}")).into());
+                    return Err(FatalError(format!("cookies of h1 and h{other} differ: {one}, {two}")).into());
                 }
                 Ok(same_second)
             })?;
@@ -344,11 +344,16 @@ impl<'a> Trial<'a> {
             let mut rounds = 0;
             // Keep sending until the moves finish, so that some requests overlap with the last one.
             while !over.load(Ordering::Relaxed) || rounds == 0 {
-                for client in of_host(&self.clients, moved) {
-                    suite::ask(self.lab.clients(), client.address, client.vip(), &suite::long())
-                        .with_context(|| format!("{}, while slices move", self.program.name))?;
+                for client in clients_on_host(&self.clients, moved) {
+                    suite::send_queries(
+                        self.lab.clients(),
+                        client.address,
+                        client.vip(),
+                        &suite::large_queries(),
+                    )
+                    .with_context(|| format!("{}, while slices move", self.program.name))?;
                 }
-                for secondary in of_host(&self.secondaries, moved).filter(|_| zone.is_some()) {
+                for secondary in clients_on_host(&self.secondaries, moved).filter(|_| zone.is_some()) {
                     let copy = suite::transfer(lan, secondary.address, secondary.vip())?;
                     ensure!(Some(&copy) == zone.as_ref(), "{}: another zone: {copy:#?}", self.program.name);
                 }
@@ -394,12 +399,12 @@ fn owner(lab: &Lab, client: IpAddr) -> Result<&Host> {
     lab.host_named(told["owner"].as_str().context("nobody")?)
 }
 
-fn of_host<'c>(clients: &'c [Client<'_>], host: &Host) -> impl Iterator<Item = &'c Client<'c>> {
+fn clients_on_host<'c>(clients: &'c [Client<'_>], host: &Host) -> impl Iterator<Item = &'c Client<'c>> {
     clients.iter().filter(move |client| client.host.name() == host.name())
 }
 
 /// Returns the first `each` candidates that belong to each host.
-fn of_every_host(lab: &Lab, candidates: Vec<IpAddr>, each: usize) -> Result<Vec<Client<'_>>> {
+fn clients_per_host(lab: &Lab, candidates: Vec<IpAddr>, each: usize) -> Result<Vec<Client<'_>>> {
     let mut chosen: Vec<Client> = Vec::new();
     for address in candidates {
         let host = owner(lab, address)?;

@@ -105,11 +105,11 @@ fn text(lab: &Lab, dir: &Path) -> String {
 
 /// A secondary that listens for NOTIFY messages on the downstream addresses used in the guide.
 #[derive(Debug)]
-pub struct Onward {
+pub struct DownstreamSecondary {
     sockets: Vec<(UdpSocket, TcpListener)>,
 }
 
-impl Onward {
+impl DownstreamSecondary {
     pub fn listen(lab: &Lab) -> Result<Self> {
         let addresses: [IpAddr; 2] = ["192.0.2.201".parse()?, "2001:db8:0:1::1:1".parse()?];
         let open = |address: IpAddr| {
@@ -131,7 +131,7 @@ impl Onward {
             lab.hosts().iter().flat_map(|host| [IpAddr::from(host.v4()), host.v6().into()]).collect();
         let mut seen = BTreeSet::new();
         lab.wait_until("every host to notify the onward secondary", PATIENCE, || {
-            seen.extend(self.heard());
+            seen.extend(self.notify_senders());
             ensure!(seen.is_superset(&own), "notifies came from {seen:?} only");
             Ok(true)
         })?;
@@ -141,7 +141,7 @@ impl Onward {
 
     /// Returns the senders of the NOTIFY messages received since the last call. Knot and BIND use TCP, and the others
     /// use UDP.
-    fn heard(&self) -> Vec<IpAddr> {
+    fn notify_senders(&self) -> Vec<IpAddr> {
         let mut heard = Vec::new();
         let mut message = [0; 4096];
         for (udp, tcp) in &self.sockets {

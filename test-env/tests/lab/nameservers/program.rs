@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Process, in_place, poll_until};
+use onemac_test_env::{Host, Process, command_with_mounts, poll_until};
 
 use super::page;
 
@@ -13,7 +13,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A nameserver implementation.
 #[derive(Debug)]
-pub struct Program {
+pub struct Nameserver {
     pub name: &'static str,
     /// Debian's configuration directory for this server.
     etc: &'static str,
@@ -29,7 +29,7 @@ pub struct Program {
     pub cookies: bool,
 }
 
-pub const KNOT: Program = Program {
+pub const KNOT: Nameserver = Nameserver {
     name: "knot",
     etc: "/etc/knot",
     files: &["knot.conf"],
@@ -40,7 +40,7 @@ pub const KNOT: Program = Program {
     cookies: true,
 };
 
-pub const NSD: Program = Program {
+pub const NSD: Nameserver = Nameserver {
     name: "nsd",
     etc: "/etc/nsd",
     files: &["nsd.conf"],
@@ -52,7 +52,7 @@ pub const NSD: Program = Program {
     cookies: true,
 };
 
-pub const BIND: Program = Program {
+pub const BIND: Nameserver = Nameserver {
     name: "bind9",
     etc: "/etc/bind",
     files: &["named.conf"],
@@ -63,7 +63,7 @@ pub const BIND: Program = Program {
     cookies: true,
 };
 
-pub const POWERDNS: Program = Program {
+pub const POWERDNS: Nameserver = Nameserver {
     name: "pdns-server",
     etc: "/etc/powerdns",
     files: &["pdns.d/bind.conf", "named.conf"],
@@ -77,7 +77,7 @@ pub const POWERDNS: Program = Program {
     cookies: true,
 };
 
-pub const UNBOUND: Program = Program {
+pub const UNBOUND: Nameserver = Nameserver {
     name: "unbound",
     etc: "/etc/unbound",
     files: &["unbound.conf"],
@@ -88,12 +88,12 @@ pub const UNBOUND: Program = Program {
     cookies: false,
 };
 
-impl Program {
+impl Nameserver {
     /// Starts the server on a host and waits until it is listening. `size` replaces the guide's EDNS buffer size of
     /// 1232.
     pub fn start(&self, host: &Host, tls: &Path, size: &str) -> Result<Process> {
         let dir = host.dir().join(self.name);
-        let command = in_place(host.netns(), &dir, &[self.etc, self.state], self.script)?;
+        let command = command_with_mounts(host.netns(), &dir, &[self.etc, self.state], self.script)?;
         let etc = dir.join(self.etc.trim_start_matches('/'));
         for file in self.files {
             let text = on_host(page::block(&format!("{}/{file}", self.etc))?, host).replace("1232", size);
@@ -125,7 +125,7 @@ impl Program {
     }
 }
 
-impl Program {
+impl Nameserver {
     /// Returns the last lines of the server's log on a host.
     pub fn log(&self, host: &Host) -> String {
         let log = fs::read_to_string(host.dir().join(self.name).join("log")).unwrap_or_default();

@@ -12,7 +12,7 @@ use super::primary::{BIG, HUGE};
 
 /// A DNS query and the expected properties of its response.
 #[derive(Clone, Debug)]
-pub struct Question {
+pub struct Query {
     /// Arguments for kdig.
     words: Vec<String>,
     status: &'static str,
@@ -24,7 +24,7 @@ pub struct Question {
 
 /// A DNS response, without the fields that vary between queries.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Answer {
+pub struct Response {
     pub status: String,
     pub flags: String,
     pub by: String,
@@ -38,56 +38,56 @@ pub struct Answer {
     pub cookie: String,
 }
 
-fn question(words: &str, status: &'static str, by: &'static str, answers: usize) -> Question {
+fn query(words: &str, status: &'static str, by: &'static str, answers: usize) -> Query {
     let words: Vec<String> = words.split(' ').map(str::to_owned).collect();
-    Question { words, status, truncated: false, by, answers }
+    Query { words, status, truncated: false, by, answers }
 }
 
-fn truncated(words: &str) -> Question {
-    Question { truncated: true, ..question(words, "NOERROR", "53/UDP", 0) }
+fn truncated(words: &str) -> Query {
+    Query { truncated: true, ..query(words, "NOERROR", "53/UDP", 0) }
 }
 
 /// Returns the queries to send to every nameserver. DNS over TLS queries are included if `tls` gives the server's
 /// certificate.
-pub fn questions(tls: Option<&Path>) -> Vec<Question> {
+pub fn standard_queries(tls: Option<&Path>) -> Vec<Query> {
     let mut all = vec![
-        question("www.example.org A", "NOERROR", "53/UDP", 1),
-        question("www.example.org AAAA", "NOERROR", "53/UDP", 1),
-        question("example.org SOA", "NOERROR", "53/UDP", 1),
-        question("example.org NS", "NOERROR", "53/UDP", 1),
-        question("text.example.org TXT", "NOERROR", "53/UDP", 1),
-        question("none.example.org A", "NXDOMAIN", "53/UDP", 0),
-        question("www.example.org A +tcp", "NOERROR", "53/TCP", 1),
-        question("www.example.org A +dnssec", "NOERROR", "53/UDP", 2),
-        question("none.example.org A +dnssec", "NXDOMAIN", "53/UDP", 0),
+        query("www.example.org A", "NOERROR", "53/UDP", 1),
+        query("www.example.org AAAA", "NOERROR", "53/UDP", 1),
+        query("example.org SOA", "NOERROR", "53/UDP", 1),
+        query("example.org NS", "NOERROR", "53/UDP", 1),
+        query("text.example.org TXT", "NOERROR", "53/UDP", 1),
+        query("none.example.org A", "NXDOMAIN", "53/UDP", 0),
+        query("www.example.org A +tcp", "NOERROR", "53/TCP", 1),
+        query("www.example.org A +dnssec", "NOERROR", "53/UDP", 2),
+        query("none.example.org A +dnssec", "NXDOMAIN", "53/UDP", 0),
         truncated("big.example.org TXT +ignore +bufsize=512"),
         // Responses larger than 1,232 bytes use TCP even if the client accepts more, so they are never fragmented.
         truncated("big.example.org TXT +dnssec +ignore +bufsize=4096"),
-        question("big.example.org TXT +bufsize=1232", "NOERROR", "53/TCP", BIG),
-        question("huge.example.org TXT +bufsize=1232", "NOERROR", "53/TCP", HUGE),
+        query("big.example.org TXT +bufsize=1232", "NOERROR", "53/TCP", BIG),
+        query("huge.example.org TXT +bufsize=1232", "NOERROR", "53/TCP", HUGE),
     ];
     if let Some(certificate) = tls {
         let check = format!("+tls-ca={} +tls-hostname=ns.example.org", certificate.display());
-        all.push(question(&format!("www.example.org A {check}"), "NOERROR", "853/TCP", 1));
-        all.push(question(&format!("huge.example.org TXT {check}"), "NOERROR", "853/TCP", HUGE));
+        all.push(query(&format!("www.example.org A {check}"), "NOERROR", "853/TCP", 1));
+        all.push(query(&format!("huge.example.org TXT {check}"), "NOERROR", "853/TCP", HUGE));
     }
     all
 }
 
 /// Returns a UDP query whose signed response is larger than a frame and is therefore fragmented.
-pub fn in_fragments() -> Vec<Question> {
-    vec![question("big.example.org TXT +dnssec +ignore +bufsize=4096", "NOERROR", "53/UDP", BIG + 1)]
+pub fn fragmented_queries() -> Vec<Query> {
+    vec![query("big.example.org TXT +dnssec +ignore +bufsize=4096", "NOERROR", "53/UDP", BIG + 1)]
 }
 
 /// Returns UDP and TCP queries whose responses span more than one packet.
-pub fn long() -> Vec<Question> {
-    let huge = question("huge.example.org TXT +tcp", "NOERROR", "53/TCP", HUGE);
-    in_fragments().into_iter().chain([huge]).collect()
+pub fn large_queries() -> Vec<Query> {
+    let huge = query("huge.example.org TXT +tcp", "NOERROR", "53/TCP", HUGE);
+    fragmented_queries().into_iter().chain([huge]).collect()
 }
 
 /// Returns only the first query, which is enough to see whether a server responds and which one it is.
-pub fn short() -> Vec<Question> {
-    questions(None).split_off(0).into_iter().take(1).collect()
+pub fn basic_queries() -> Vec<Query> {
+    standard_queries(None).split_off(0).into_iter().take(1).collect()
 }
 
 fn kdig(netns: &Netns, client: IpAddr, server: IpAddr, words: &[String]) -> Result<String> {
@@ -101,12 +101,17 @@ fn kdig(netns: &Netns, client: IpAddr, server: IpAddr, words: &[String]) -> Resu
         "+timeout=5",
         "+retry=3",
     ]);
-    command::finish(kdig.args(words))
+    command::run_command(kdig.args(words))
 }
 
 /// Sends all queries and checks that each response has the expected properties.
-pub fn ask(netns: &Netns, client: IpAddr, server: IpAddr, questions: &[Question]) -> Result<Vec<Answer>> {
-    let words = |question: &Question| {
+pub fn send_queries(
+    netns: &Netns,
+    client: IpAddr,
+    server: IpAddr,
+    questions: &[Query],
+) -> Result<Vec<Response>> {
+    let words = |question: &Query| {
         [&["-q".to_owned()], &question.words[..1], &["-t".to_owned()], &question.words[1..]].concat()
     };
     let words: Vec<String> = questions.iter().flat_map(words).collect();
@@ -124,14 +129,14 @@ pub fn ask(netns: &Netns, client: IpAddr, server: IpAddr, questions: &[Question]
 }
 
 /// Parses one response from kdig's output.
-fn read(text: &str) -> Result<Answer> {
+fn read(text: &str) -> Result<Response> {
     let after = |what: &str, end: &[char]| -> Result<String> {
         let rest = text.split_once(what).with_context(|| format!("no {what:?} in {text}"))?.1;
         Ok(rest.split(end).next().unwrap_or_default().to_owned())
     };
     let records =
         text.lines().filter(|line| !line.is_empty() && !line.starts_with(';') && !line.starts_with(' '));
-    Ok(Answer {
+    Ok(Response {
         status: after("status: ", &[';'])?,
         flags: after("Flags: ", &[';'])?,
         by: after("@", &[')'])?.replace('(', "/"),
@@ -147,7 +152,7 @@ fn read(text: &str) -> Result<Answer> {
 }
 
 /// Sends a query with the given cookie and returns the response, whatever its status.
-pub fn ask_with_cookie(netns: &Netns, client: IpAddr, server: IpAddr, cookie: &str) -> Result<Answer> {
+pub fn query_with_cookie(netns: &Netns, client: IpAddr, server: IpAddr, cookie: &str) -> Result<Response> {
     let words = ["www.example.org", "A", "+nobadcookie", &format!("+cookie={cookie}")].map(str::to_owned);
     let text = kdig(netns, client, server, &words)?;
     read(text.split_once(";; ->>HEADER<<-").with_context(|| format!("no answer: {text}"))?.1)

@@ -150,7 +150,7 @@ services:
 
 fn lab() -> Result<Lab> {
     let mut plan = Plan::hosts(2).lease("3s");
-    plan.definition.more = SERVICES.into();
+    plan.config.more = SERVICES.into();
     Lab::build(&plan)
 }
 
@@ -183,7 +183,7 @@ fn json_keys_and_metrics_still_exist() -> Result<()> {
 }
 
 fn collect_keys(host: &Host, found: &mut Contract) -> Result<()> {
-    let definition = host.definition_path().display().to_string();
+    let config = host.config_path().display().to_string();
     let commands: [&[&str]; 8] = [
         &["status", "--json"],
         &["owner", "198.51.100.7", "--service", "dns", "--json"],
@@ -191,8 +191,8 @@ fn collect_keys(host: &Host, found: &mut Contract) -> Result<()> {
         &["events", "--json"],
         &["doctor", "--json"],
         &["backend", "list", "--json"],
-        &["plan", &definition, "--host", "h1", "--json"],
-        &["doctor", &definition, "--host", "h1", "--json"],
+        &["plan", &config, "--host", "h1", "--json"],
+        &["doctor", &config, "--host", "h1", "--json"],
     ];
     for command in commands {
         let name = command[..command.len() - 1]
@@ -223,7 +223,7 @@ fn recordings_still_replay() -> Result<()> {
         let _ = fs::remove_file(&file);
         let arguments = vec!["--record".into(), file.into_os_string()];
         lab.host(2).start_agent()?;
-        lab.host(1).start_agent_in(onemac_test_env::Surroundings { arguments, ..Default::default() })?;
+        lab.host(1).start_agent_with(onemac_test_env::AgentOptions { arguments, ..Default::default() })?;
         lab.wait_settled()?;
         lab.host(1).stop_agent()?;
     }

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::Prober;
-use onemac_test_env::{Definition, Host, Lab, Plan};
+use onemac_test_env::{ClusterConfig, Host, Lab, Plan};
 
 use super::{PATIENCE, owned, wait_served_by};
 
@@ -14,14 +14,13 @@ fn clients(lab: &Lab) -> Prober {
 }
 
 /// Powers off h1, applies a config on h2, and then powers off the remaining hosts.
-fn h1_misses_an_apply(lab: &Lab, config: &Definition) -> Result<()> {
+fn h1_misses_an_apply(lab: &Lab, config: &ClusterConfig) -> Result<()> {
     let others: Vec<usize> = (2..=lab.hosts().len()).collect();
-    let generation =
-        |host: &Host| fs::read(host.definition_path().with_extension("yaml.generation.json")).ok();
+    let generation = |host: &Host| fs::read(host.config_path().with_extension("yaml.generation.json")).ok();
     lab.host(1).power_off()?;
     wait_served_by(lab, &others, &clients(lab))?;
-    lab.host(2).write_definition(config)?;
-    let applied = lab.host(2).onemac(&["apply", &lab.host(2).definition_path().display().to_string()])?;
+    lab.host(2).write_config(config)?;
+    let applied = lab.host(2).onemac(&["apply", &lab.host(2).config_path().display().to_string()])?;
     ensure!(applied.code == 0, "{applied:?}");
     lab.wait_until("the new generation is stored", PATIENCE, || {
         let stored =
@@ -31,8 +30,8 @@ fn h1_misses_an_apply(lab: &Lab, config: &Definition) -> Result<()> {
     others.iter().try_for_each(|host| lab.host(*host).power_off())
 }
 
-fn with_another_vip(lab: &Lab) -> Definition {
-    let mut config = lab.definition().clone();
+fn with_another_vip(lab: &Lab) -> ClusterConfig {
+    let mut config = lab.config().clone();
     config.vips.push(Ipv4Addr::new(192, 0, 2, 99).into());
     config
 }
@@ -48,11 +47,7 @@ fn newer_config_wins_and_reaches_the_host_that_booted_first() -> Result<()> {
     lab.host(2).power_on()?;
     wait_served_by(&lab, &[1, 2], &clients(&lab))?;
     for host in lab.hosts() {
-        ensure!(
-            fs::read_to_string(host.definition_path())? == newer.to_string(),
-            "{} is outdated",
-            host.name()
-        );
+        ensure!(fs::read_to_string(host.config_path())? == newer.to_string(), "{} is outdated", host.name());
     }
     Ok(())
 }
@@ -89,5 +84,5 @@ fn exactly_one_host_serves_when_both_boot_with_different_secrets() -> Result<()>
     ensure!(owned(lab.host(waiting)) == 0 && status["problems"].to_string().contains("secret"), "{status}");
     lab.host(serving).power_off()?;
     wait_served_by(&lab, &[waiting], &clients(&lab))?;
-    watch.stop()?.ensure_never_twice("with different secrets")
+    watch.stop()?.ensure_no_duplicates("with different secrets")
 }

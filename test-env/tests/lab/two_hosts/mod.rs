@@ -26,5 +26,5 @@ fn wait_served_by(lab: &Lab, hosts: &[usize], clients: &Prober) -> Result<()> {
         Ok(shares.iter().sum::<u64>() == 1024 && !shares.contains(&0))
     })?;
     lab.wait_until("clients get replies", PATIENCE, || Ok(clients.udp()?.lost() == 0))?;
-    watch.stop()?.ensure_never_twice("while service returns")
+    watch.stop()?.ensure_no_duplicates("while service returns")
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::Prober;
-use onemac_test_env::pair::{Scenario, switch_drops};
+use onemac_test_env::pair::{Scenario, drop_at_switch};
 use onemac_test_env::{Capture, Frame, Lab, Plan, addr};
 
 use super::{PATIENCE, owned, wait_served_by};
@@ -118,6 +118,6 @@ fn lone_host_probes_the_router_gently_and_never_like_duplicate_address_detection
 #[ignore = "needs root"]
 fn host_that_loses_most_of_what_it_sends_gives_up_its_slices() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(4).lease("3s"))?;
-    switch_drops(&lab, "iifname h2 numgen random mod 100 < 70")?;
+    drop_at_switch(&lab, "iifname h2 numgen random mod 100 < 70")?;
     wait_served_by(&lab, &[1, 3, 4], &Prober::new(lab.clients(), 20, 20))
 }

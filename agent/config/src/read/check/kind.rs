@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-use crate::bytes::Bytes;
+use crate::bytes::BytePattern;
 use crate::fields::Fields;
 use crate::keywords::{Keyword, Rcode, RecordType};
 use crate::model::{CheckKind, ClientCertificate, TlsOptions};
@@ -52,7 +52,7 @@ impl Type {
 }
 
 /// The type-specific keys, each with the check types that accept it.
-pub(crate) const OWN_KEYS: [(&str, &[Type]); 20] = {
+pub(crate) const TYPE_SPECIFIC_KEYS: [(&str, &[Type]); 20] = {
     use Type::{Dns, Exec, Http, Https, Smtp, Tcp, Tls, Udp};
     [
         ("port", &[Tcp, Tls, Http, Https, Dns, Udp, Smtp]),
@@ -95,7 +95,7 @@ pub(super) fn read(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> O
     let dns = dns(check, kind, sink);
     let tls = tls(check, kind, sink);
     let host = optional(check.get("host"), None, |slot| host(slot, kind, sink).map(Some));
-    let send = optional(check.get("send"), Bytes::default(), |slot| bytes(slot, sink));
+    let send = optional(check.get("send"), BytePattern::default(), |slot| bytes(slot, sink));
     if let (Some(slot), Some(send)) = (check.get("send"), &send)
         && send.exact().is_none()
     {
@@ -103,7 +103,7 @@ pub(super) fn read(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> O
             .hint("use hexadecimal digits");
     }
     let reply = optional(check.get("reply"), None, |slot| match slot.text(sink)? {
-        "any" => Some(Some(Bytes::default())),
+        "any" => Some(Some(BytePattern::default())),
         _ => bytes(slot, sink).map(Some),
     });
     let command = required(check, "command", kind == Some(Type::Exec), argv::read, sink);
@@ -129,7 +129,7 @@ pub(super) fn read(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> O
 }
 
 fn only_own_keys(check: &Fields<'_>, kind: Type, sink: &mut Sink) {
-    for (key, owners) in OWN_KEYS {
+    for (key, owners) in TYPE_SPECIFIC_KEYS {
         if !owners.contains(&kind)
             && let Some(slot) = check.get(key)
         {
@@ -189,16 +189,16 @@ fn digest(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     if text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit()) {
         return Some(text.to_ascii_lowercase());
     }
-    slot.wrong_text(sink, text);
+    slot.report_invalid_text(sink, text);
     None
 }
 
 /// Reads a non-empty datagram payload.
-fn bytes(slot: &Slot<'_>, sink: &mut Sink) -> Option<Bytes> {
+fn bytes(slot: &Slot<'_>, sink: &mut Sink) -> Option<BytePattern> {
     let text = slot.text(sink)?;
-    let bytes = Bytes::parse(text).filter(|bytes| (1..=TEXT_MAX).contains(&bytes.len()));
+    let bytes = BytePattern::parse(text).filter(|bytes| (1..=TEXT_MAX).contains(&bytes.len()));
     if bytes.is_none() {
-        slot.wrong_text(sink, text);
+        slot.report_invalid_text(sink, text);
     }
     bytes
 }
@@ -224,7 +224,7 @@ fn status(slot: &Slot<'_>, sink: &mut Sink) -> Option<RangeInclusive<u16>> {
         {
             return Some(first..=last);
         }
-        slot.wrong_text(sink, text);
+        slot.report_invalid_text(sink, text);
         return None;
     }
     let status = slot.number(100..=599, sink).and_then(|status| u16::try_from(status).ok())?;
@@ -237,7 +237,7 @@ fn url_path(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     if text.starts_with('/') && text.len() <= 1024 && text.bytes().all(|b| b.is_ascii_graphic()) {
         return Some(text.to_owned());
     }
-    let draft = slot.wrong_text(sink, text);
+    let draft = slot.report_invalid_text(sink, text);
     if !text.is_empty()
         && !text.contains("://")
         && text.bytes().all(|b| b.is_ascii_graphic())
@@ -261,7 +261,7 @@ fn header(slot: &Slot<'_>, sink: &mut Sink) -> Option<(String, String)> {
     {
         return Some((name.to_owned(), value.trim().to_owned()));
     }
-    slot.wrong_text(sink, text);
+    slot.report_invalid_text(sink, text);
     None
 }
 
@@ -270,7 +270,7 @@ fn line_of_text(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     if (1..=TEXT_MAX).contains(&text.len()) && !text.chars().any(char::is_control) {
         return Some(text.to_owned());
     }
-    slot.wrong_text(sink, text);
+    slot.report_invalid_text(sink, text);
     None
 }
 
@@ -281,7 +281,7 @@ fn dns(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<CheckK
         && let Ok(address) = query.parse::<Ipv4Addr>()
     {
         let [a, b, c, d] = address.octets();
-        slot.wrong_text(sink, query).did_you_mean(format_args!("{d}.{c}.{b}.{a}.in-addr.arpa"));
+        slot.report_invalid_text(sink, query).did_you_mean(format_args!("{d}.{c}.{b}.{a}.in-addr.arpa"));
     }
     let rcode = optional(check.get("rcode"), Rcode::NoError, |slot| slot.keyword(sink));
     let answer = optional(check.get("answer"), None, |slot| {
@@ -304,7 +304,7 @@ fn answer(slot: &Slot<'_>, record: Option<RecordType>, sink: &mut Sink) -> Optio
     };
     if address.is_none() {
         let other = if record == Some(RecordType::A) { RecordType::Aaaa } else { RecordType::A };
-        let draft = slot.wrong_text(sink, &text);
+        let draft = slot.report_invalid_text(sink, &text);
         draft.expected(format!("{expected}, to match the type in `record`"));
         if text.parse::<IpAddr>().is_ok() {
             draft.hint(format!("to query for this address, use `record: {other}`"));
@@ -352,7 +352,7 @@ fn host(slot: &Slot<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<String> 
     if right {
         return Some(text.to_owned());
     }
-    let draft = slot.wrong_text(sink, text);
+    let draft = slot.report_invalid_text(sink, text);
     if kind == Some(Type::Tls) && in_certificate(without_port(text)) {
         draft.hint("remove the port here and set it with `port`");
     }
@@ -382,13 +382,13 @@ fn user(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let fits = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b'$');
     // The kernel treats the largest UID as "no user".
     if text.bytes().all(|b| b.is_ascii_digit()) && text.parse().unwrap_or(u32::MAX) == u32::MAX {
-        slot.wrong_text(sink, text);
+        slot.report_invalid_text(sink, text);
         return None;
     }
     if (1..=USER_MAX).contains(&text.len()) && text.bytes().all(fits) && !text.starts_with(['-', '.', '$']) {
         return Some(text.to_owned());
     }
-    slot.wrong_text(sink, text);
+    slot.report_invalid_text(sink, text);
     None
 }
 
@@ -403,10 +403,10 @@ mod tests {
         let told: Vec<&str> = key("type").expected.split('`').skip(1).step_by(2).collect();
         let words: Vec<&str> = Type::ALL.iter().map(|kind| kind.as_str()).collect();
         assert_eq!(told, words);
-        for (name, owners) in OWN_KEYS {
+        for (name, owners) in TYPE_SPECIFIC_KEYS {
             assert!(!key(name).required && !owners.is_empty(), "{name}");
         }
-        let with_port = OWN_KEYS.iter().find(|(name, _)| *name == "port").unwrap().1;
+        let with_port = TYPE_SPECIFIC_KEYS.iter().find(|(name, _)| *name == "port").unwrap().1;
         assert!(Type::ALL.iter().all(|kind| with_port.contains(kind) == kind.has_port()));
     }
 

@@ -16,7 +16,7 @@ use kind::Type;
 
 /// What a check belongs to, which determines whether it must specify a port.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Whose {
+pub(super) enum CheckOwner {
     /// A service with ports. The first port is checked by default.
     Service,
     /// The service `default`, which has no ports.
@@ -35,18 +35,18 @@ const FALL: u8 = 3;
 const RISE: u8 = 2;
 
 /// Reads a `check`.
-pub(super) fn read(slot: &Slot<'_>, whose: Whose, sink: &mut Sink) -> Option<Check> {
+pub(super) fn read(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Option<Check> {
     if let Value::Scalar { text, .. } = &slot.node.value
         && Type::ALL.iter().any(|kind| kind.as_str() == text)
     {
-        slot.wrong_text(sink, text).did_you_mean(format_args!("{{ type: {text} }}"));
+        slot.report_invalid_text(sink, text).did_you_mean(format_args!("{{ type: {text} }}"));
         return None;
     }
     let check = Fields::open(slot, &schema::CHECK, sink)?;
     let kind = check.get("type").and_then(|slot| slot.keyword::<Type>(sink));
     let port = optional(check.get("port"), None, |slot| slot.port(sink).map(Some));
     let has_port = check.get("port").is_some();
-    if whose == Whose::DefaultService && !has_port && kind.is_none_or(Type::has_port) {
+    if whose == CheckOwner::DefaultService && !has_port && kind.is_none_or(Type::has_port) {
         sink.report(check.at, "the key `port` is missing under `check`")
             .expected("the port to check, because the service `default` has no `ports`");
     }
@@ -77,7 +77,7 @@ fn times(check: &Fields<'_>, sink: &mut Sink) -> (Option<Duration>, Option<Durat
         && timeout > interval
     {
         use crate::duration::print;
-        slot.wrong(
+        slot.report_invalid(
             sink,
             format_args!("is {}, longer than the interval of {}", print(timeout), print(interval)),
         )
@@ -86,9 +86,9 @@ fn times(check: &Fields<'_>, sink: &mut Sink) -> (Option<Duration>, Option<Durat
     (interval, timeout)
 }
 
-fn feedback(slot: &Slot<'_>, whose: Whose, sink: &mut Sink) -> Option<bool> {
+fn feedback(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Option<bool> {
     let feedback = slot.boolean(sink)?;
-    if feedback && whose != Whose::Servers {
+    if feedback && whose != CheckOwner::Servers {
         slot.conflict(sink, "only applies to real servers")
             .hint("move the check under `backends`, or remove `feedback`");
     }

@@ -5,11 +5,11 @@ use super::super::Peer;
 use super::super::testing::{NOW, host, ms, peer, report, set};
 use super::*;
 use crate::report::HostState;
-use crate::view::DefinitionId;
+use crate::view::ConfigId;
 
-const OTHER: DefinitionId = DefinitionId([9; 16]);
+const OTHER: ConfigId = ConfigId([9; 16]);
 
-fn says(peer: &mut Peer) -> &mut Report {
+fn report_mut(peer: &mut Peer) -> &mut Report {
     Arc::make_mut(&mut peer.report)
 }
 
@@ -18,14 +18,17 @@ fn agreement_requires_all_live_hosts_to_confirm_view() {
     type Change = fn(&mut Peer);
     let cases: &[(&str, Change, bool)] = &[
         ("all agree", |_| {}, true),
-        ("another view", |p| says(p).view = None, false),
-        ("dead, with another view", |p| (p.alive, says(p).view) = (false, None), true),
-        ("it has not heard of our view", |p| p.answered = Some(39), false),
-        ("another definition", |p| says(p).definition = OTHER, false),
-        ("it joins", |p| (says(p).definition, says(p).state) = (OTHER, HostState::Joining), true),
+        ("another view", |p| report_mut(p).view = None, false),
+        ("dead, with another view", |p| (p.alive, report_mut(p).view) = (false, None), true),
+        ("it has not heard of our view", |p| p.acked_seq = Some(39), false),
+        ("another definition", |p| report_mut(p).config = OTHER, false),
+        ("it joins", |p| (report_mut(p).config, report_mut(p).state) = (OTHER, HostState::Joining), true),
         (
             "it joins and has not heard of our view",
-            |p| (says(p).definition, says(p).state, p.answered) = (OTHER, HostState::Joining, Some(39)),
+            |p| {
+                (report_mut(p).config, report_mut(p).state, p.acked_seq) =
+                    (OTHER, HostState::Joining, Some(39))
+            },
             false,
         ),
     ];
@@ -46,7 +49,7 @@ fn view_counts_as_vote_only_without_serving_outsiders() {
         let mut node = host(&["a", "c"]);
         assert!(node.report().view.is_some());
         peer(&mut node, "a").alive = alive;
-        (report(&mut node, "a").definition, report(&mut node, "a").state) = (OTHER, state);
+        (report(&mut node, "a").config, report(&mut node, "a").state) = (OTHER, state);
         node.view_stale = true;
         node.update_view();
         assert_eq!(node.report().view.is_some(), votes, "{state:?}, alive: {alive}");
@@ -60,7 +63,7 @@ fn earlier_acks_do_not_confirm_new_view() {
     node.view_stale = true;
     node.update_view();
     // The next report is the first to contain the new view.
-    assert_eq!((node.entry(), node.stamp.seq), (51, 50));
+    assert_eq!((node.view_entry_seq(), node.stamp.seq), (51, 50));
 }
 
 /// Whether a host holds a `mode: single` service depends on the owner of its 8 slices and on how many of them the host
@@ -80,8 +83,8 @@ fn single_mode_holder_changes_only_after_all_slices_move() {
         let mut node = host(&["a", "c"]);
         let service = &mut node.cluster.services[0];
         (service.mode, service.hosts) = (Mode::Single { preempt }, vec![(owner.into(), None)]);
-        node.tables.forget();
-        node.settle_tables();
+        node.tables.clear();
+        node.update_tables();
         let all: vec::Vec<u32> = (0..accepted).collect();
         node.held.entry("dns".into()).or_default().accepted = set(&all);
         if before {
@@ -101,13 +104,13 @@ fn reuses_cached_tables_when_host_restarts_or_returns() {
         change(peer(&mut node, "a"));
         node.view_stale = true;
         node.update_view();
-        node.settle_tables();
+        node.update_tables();
         let present = node.table("dns").map(|table| table.slices_of("a").count() > 0);
         (node.tables.kept.len(), present)
     };
     assert_eq!(changes(|p| p.alive = false), (2, Some(false)));
     assert_eq!(changes(|p| p.alive = true), (2, Some(true)));
-    assert_eq!(changes(|p| says(p).stamp.incarnation += 1), (2, Some(true)));
+    assert_eq!(changes(|p| report_mut(p).stamp.incarnation += 1), (2, Some(true)));
     assert_eq!(changes(|p| p.heard = NOW - ms(1)), (2, Some(true)));
-    assert_eq!(changes(|p| says(p).weight = 2), (3, Some(true)));
+    assert_eq!(changes(|p| report_mut(p).weight = 2), (3, Some(true)));
 }

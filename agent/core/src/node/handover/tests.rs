@@ -29,7 +29,7 @@ fn arrange(node: &mut Node, slice: u32, words: &str) {
             ["sends", "to", to] => held.relaying.entry(to.into()).or_default().insert(slice),
             ["taken"] => node.handed.insert(DNS.into(), set(&[slice])).is_none(),
             ["tail"] => node.relay_until.replace(NOW + ms(1)).is_none(),
-            ["patient"] => node.patient_until.replace(NOW + ms(1)).is_none(),
+            ["patient"] => node.handover_deadline.replace(NOW + ms(1)).is_none(),
             ["disagrees"] => core::mem::take(&mut node.agreed),
             [host, "is", "dead"] => core::mem::take(&mut peer(node, host).alive),
             [host, "claims"] => core::mem::replace(&mut report(node, host).claims, one()).is_empty(),
@@ -89,7 +89,7 @@ fn slice_state_transitions() {
 }
 
 /// Returns the kernel change that the host requested, if any.
-fn asked(node: &mut Node) -> Option<Change> {
+fn requested_change(node: &mut Node) -> Option<Change> {
     actions(node).into_iter().find_map(|action| match action {
         Action::Apply(change) => Some(change),
         _ => None,
@@ -99,15 +99,15 @@ fn asked(node: &mut Node) -> Option<Change> {
 #[test]
 fn handover_times_out_after_one_and_a_half_expiry_periods() {
     let mut node = host(&["a", "c"]);
-    let (mine, slice) = (node.mine(DNS), slice_of(&node, "a"));
-    node.held.entry(DNS.into()).or_default().accepted = mine.or(&set(&[slice]));
+    let (mine, slice) = (node.assigned_slices(DNS), slice_of(&node, "a"));
+    node.held.entry(DNS.into()).or_default().accepted = mine.union(&set(&[slice]));
     node.agreed = false;
     for at in [0, 1304] {
         node.hand_over(NOW + ms(at), false, true);
-        assert_eq!(asked(&mut node), None, "after {at} ms");
+        assert_eq!(requested_change(&mut node), None, "after {at} ms");
     }
     node.hand_over(NOW + ms(1305), false, true);
-    assert_eq!(asked(&mut node).unwrap().slices[DNS].accepted, mine);
+    assert_eq!(requested_change(&mut node).unwrap().slices[DNS].accepted, mine);
 }
 
 #[test]
@@ -115,24 +115,24 @@ fn retries_rejected_kernel_change_after_one_heartbeat() {
     let mut node = host(&["a", "c"]);
     node.moves_stale = true;
     node.hand_over(NOW, false, true);
-    let first = asked(&mut node).unwrap();
-    assert_eq!(first.slices[DNS].accepted, node.mine(DNS));
-    node.committed(NOW, first.id, false);
+    let first = requested_change(&mut node).unwrap();
+    assert_eq!(first.slices[DNS].accepted, node.assigned_slices(DNS));
+    node.handle_commit(NOW, first.id, false);
     node.hand_over(NOW + ms(99), false, true);
-    assert_eq!(asked(&mut node), None);
+    assert_eq!(requested_change(&mut node), None);
     node.hand_over(NOW + ms(100), false, true);
-    assert_eq!(asked(&mut node).unwrap().slices, first.slices);
+    assert_eq!(requested_change(&mut node).unwrap().slices, first.slices);
 }
 
 #[test]
 fn only_one_kernel_change_is_in_flight() {
     let mut node = host(&["a", "c"]);
     let mut asks = |slices: &[u32], answered: u64| {
-        node.committed(NOW, answered, true);
+        node.handle_commit(NOW, answered, true);
         report(&mut node, "a").claims = claims(slices);
         node.moves_stale = true;
         node.hand_over(NOW, false, true);
-        asked(&mut node).map(|change| change.id)
+        requested_change(&mut node).map(|change| change.id)
     };
     let first = asks(&[], 0).unwrap();
     assert_eq!(asks(&[0, 1, 2, 3, 4, 5, 6, 7], 0), None);
@@ -148,7 +148,10 @@ fn acquires_no_slices_once_lease_expires() {
         node.moves_stale = true;
         node.lease.granted = Some(NOW + ms(left));
         node.hand_over(NOW, false, true);
-        assert_eq!(asked(&mut node).is_some_and(|change| !change.slices[DNS].accepted.is_empty()), acquires);
+        assert_eq!(
+            requested_change(&mut node).is_some_and(|change| !change.slices[DNS].accepted.is_empty()),
+            acquires
+        );
     }
 }
 
@@ -159,7 +162,7 @@ fn computes_ownership_only_for_agreed_or_stable_view() {
         [(false, false, true), (true, false, true), (false, true, true), (true, true, false)]
     {
         let mut node = host(&["a", "c"]);
-        node.tables.forget();
+        node.tables.clear();
         if !serves {
             node.phase = Phase::Joining { since: NOW };
         }
@@ -181,12 +184,12 @@ fn relaying_continues_for_100_ms_after_takeover() {
         (110, true, false, true),
     ] {
         if hears {
-            node.note_takers(&says);
+            node.record_handed_over(&says);
             assert_eq!(node.handed, claims(&[2]));
         }
         node.last_step = NOW + ms(at);
         node.end_relays(node.last_step);
-        assert_eq!((node.relays_on(), node.moves_stale), (on, ends), "after {at} ms");
+        assert_eq!((node.in_relay_tail(), node.moves_stale), (on, ends), "after {at} ms");
     }
     node.handed.clear();
     node.end_relays(NOW + ms(111));
@@ -209,7 +212,7 @@ fn change_reports_acquired_and_released_slices() {
         // After a host fails, the peers' connection lists for its slices stay valid until those slices are released.
         report(&mut node, "c").claims = claims(&[1, 2]);
         let dead = peer(&mut node, "c").report.clone();
-        node.record_death(NOW, &dead);
+        node.record_host_failure(NOW, &dead);
         node.held.entry(DNS.into()).or_default().accepted = set(before);
         actions(&mut node);
         let target = ServiceSlices { accepted: set(after), ..ServiceSlices::default() };
@@ -220,10 +223,10 @@ fn change_reports_acquired_and_released_slices() {
         // Hosts that relay to this one must be notified of the acquisition immediately.
         let is_told = |actions: &[Action]| actions.iter().any(|a| matches!(a, Action::Publish { .. }));
         assert_eq!(is_told(&actions(&mut node)), acquired > 0);
-        node.committed(NOW, node.change_id, true);
+        node.handle_commit(NOW, node.change_id, true);
         assert_eq!(node.own_claims(), claims(after));
         let moved = Event::SlicesMoved { acquired, released, owned: after.len() as u32 };
-        let is_noted = actions(&mut node).contains(&Action::Note(moved));
+        let is_noted = actions(&mut node).contains(&Action::EmitEvent(moved));
         assert_eq!(is_noted, acquired + released > 0, "{before:?} {after:?}");
     }
 }
@@ -244,21 +247,21 @@ fn keeps_only_connections_from_previous_incarnation() {
     let held = ServiceSlices { accepted: set(&[1]), moving: set(&[2]), ..ServiceSlices::default() };
     node.held = [(DNS.into(), held)].into();
     let left = ServiceSlices { moving: set(&[1, 2]), ..ServiceSlices::default() };
-    assert_eq!(node.only_connections(), [(DNS.into(), left)].into());
+    assert_eq!(node.connections_only_states(), [(DNS.into(), left)].into());
 }
 
 #[test]
 fn skips_handover_wait_when_no_slices_are_released() {
     for gives in [false, true] {
         let mut node = host(&["a"]);
-        let slice = (0..8).find(|slice| node.mine(DNS).contains(*slice) != gives).unwrap();
+        let slice = (0..8).find(|slice| node.assigned_slices(DNS).contains(*slice) != gives).unwrap();
         arrange(&mut node, slice, "accepts, patient");
         if !gives {
-            node.held.entry(DNS.into()).or_default().accepted = node.mine(DNS);
+            node.held.entry(DNS.into()).or_default().accepted = node.assigned_slices(DNS);
         }
         node.moves_stale = true;
         node.hand_over(NOW, false, true);
-        assert_eq!(node.patient_until.is_some(), gives);
+        assert_eq!(node.handover_deadline.is_some(), gives);
     }
 }
 
@@ -269,7 +272,7 @@ fn handover_timeout_grows_with_slice_count() {
     let mut patience = |services: usize, slices| {
         node.cluster.services = (0..services).map(|n| Service::shared(format!("s{n}"))).collect();
         node.cluster.slices = slices;
-        node.patience().as_millis()
+        node.handover_timeout().as_millis()
     };
     assert_eq!(
         [patience(1, 8), patience(16, 1024), patience(64, 1024), patience(64, 4096)],

@@ -2,7 +2,7 @@ use alloc::sync::Arc;
 
 use super::super::testing::{NOW, actions, host, ms, peer};
 use super::*;
-use crate::report::More;
+use crate::report::ReportExtension;
 
 /// Returns the lease expiry time that the acknowledgements justify, in milliseconds from now.
 fn proven(node: &Node) -> Option<i64> {
@@ -23,13 +23,13 @@ fn lease_expires_before_any_peer_can_take_over() {
         ),
         ("silent for half a lease", |p| (p.basis, p.heard) = (Some(NOW - ms(500)), NOW - ms(400)), 800),
         ("dead", |p| (p.basis, p.alive) = (Some(NOW - ms(500)), false), 800),
-        ("deaf", |p| (p.basis, Arc::make_mut(&mut p.report).deaf) = (Some(NOW - ms(500)), true), 800),
+        ("deaf", |p| (p.basis, Arc::make_mut(&mut p.report).isolated) = (Some(NOW - ms(500)), true), 800),
         (
             "it listens, for longer than the lease runs",
-            |p| (p.answered, p.basis) = (None, Some(NOW - ms(150))),
+            |p| (p.acked_seq, p.basis) = (None, Some(NOW - ms(150))),
             700,
         ),
-        ("it has listened", |p| (p.answered, Arc::make_mut(&mut p.report).candidate) = (None, true), 0),
+        ("it has listened", |p| (p.acked_seq, Arc::make_mut(&mut p.report).candidate) = (None, true), 0),
         // When a peer is heard from again after an expiry period plus two heartbeats, it may have failed since sending
         // its first reports.
         ("away for less", |p| (p.basis, p.back) = (Some(NOW - ms(1069)), NOW), -269),
@@ -51,13 +51,14 @@ fn lease_expires_before_any_peer_can_take_over() {
 #[test]
 fn majority_lease_needs_acks_from_peers_that_can_take_over_alone() {
     let cases = [(8, false, 0, 800), (8, true, 0, 100), (8, true, 400, 800), (7, false, 0, 100)];
-    for (speaks, candidate, heard_ago, until) in cases {
+    for (protocol_version, candidate, heard_ago, until) in cases {
         let mut node = host(&["a", "c"]);
-        node.more.insert("a".into(), More { speaks, ..More::default() });
+        node.extensions
+            .insert("a".into(), ReportExtension { protocol_version, ..ReportExtension::default() });
         let a = peer(&mut node, "a");
         (a.basis, a.heard) = (Some(NOW - ms(700)), NOW - ms(heard_ago));
         Arc::make_mut(&mut a.report).candidate = candidate;
-        assert_eq!(proven(&node), Some(until), "{speaks}, {candidate}, heard {heard_ago} ms ago");
+        assert_eq!(proven(&node), Some(until), "{protocol_version}, {candidate}, heard {heard_ago} ms ago");
         // Exactly half of the hosts is not a majority.
         let mut node = host(&["a", "c", "d"]);
         for name in ["a", "c"] {
@@ -77,7 +78,7 @@ fn majority_lease_expires_before_minority_takes_over() {
     {
         let mut node = host(&["a", "c"]);
         node.update_view();
-        node.whole_seq = if gives_notice { 0 } else { u64::MAX };
+        node.complete_view_seq = if gives_notice { 0 } else { u64::MAX };
         let a = peer(&mut node, "a");
         (a.basis, a.heard_majority) = (Some(NOW - ms(ago)), Some(NOW - ms(ago)));
         Arc::make_mut(&mut a.report).candidate = true;
@@ -163,9 +164,9 @@ fn lease_expires_at_time_confirmed_by_kernel() {
         let mut node = host(&["a"]);
         node.lease.granted = Some(NOW + ms(granted));
         node.lease.renewed(NOW + ms(confirmed));
-        assert_eq!([end - 1, end].map(|at| node.lease_lapsed(NOW + ms(at))), [false, true]);
+        assert_eq!([end - 1, end].map(|at| node.lease_expired(NOW + ms(at))), [false, true]);
         // A new incarnation has not requested a lease yet.
-        node.begin(NOW, 8);
+        node.start_incarnation(NOW, 8);
         node.lease.renewed(NOW);
         assert_eq!((node.lease_end(), node.lease.confirmed), (None, None));
     }

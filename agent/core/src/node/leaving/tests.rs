@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use super::super::testing::{NOW, host, ms, peer, report, set};
 use super::*;
-use crate::report::{More, Stamp};
+use crate::report::{ReportExtension, Stamp};
 
 fn leaves(node: &Node) -> Leave {
     match node.phase {
@@ -17,14 +17,14 @@ fn leaves(node: &Node) -> Leave {
 fn busy(others: &[&str]) -> Node {
     let mut node = host(others);
     node.held.entry("dns".into()).or_default().moving = set(&[1]);
-    node.leave(NOW, Cause::Told);
+    node.leave(NOW, Cause::Requested);
     node
 }
 
 #[test]
 fn leaving_host_waits_for_connections_while_a_peer_remains() {
     let mut node = busy(&["a", "c"]);
-    let late = NOW + node.leave_limit() * 5;
+    let late = NOW + node.leave_timeout() * 5;
     node.try_to_stop(late, leaves(&node));
     assert!(!leaves(&node).last);
 
@@ -32,8 +32,8 @@ fn leaving_host_waits_for_connections_while_a_peer_remains() {
     peer(&mut node, "c").alive = false;
     node.try_to_stop(late, leaves(&node));
     assert_eq!((leaves(&node).last, leaves(&node).since), (true, late), "it counts from then on");
-    node.try_to_stop(late + node.leave_limit() - ms(1), leaves(&node));
-    node.try_to_stop(late + node.leave_limit(), leaves(&node));
+    node.try_to_stop(late + node.leave_timeout() - ms(1), leaves(&node));
+    node.try_to_stop(late + node.leave_timeout(), leaves(&node));
     assert_eq!(node.phase, Phase::Left);
 }
 
@@ -47,10 +47,10 @@ fn single_host_cluster_exits_immediately() {
 
 #[test]
 fn re_adding_host_cancels_only_config_triggered_leave() {
-    for (cause, phase) in [(Cause::TakenOut, true), (Cause::Outvoted, true), (Cause::Told, false)] {
+    for (cause, phase) in [(Cause::Removed, true), (Cause::Outvoted, true), (Cause::Requested, false)] {
         let mut node = host(&["a"]);
         node.leave(NOW, cause);
-        node.stay();
+        node.cancel_config_leave();
         assert_eq!(node.phase == Phase::Serving, phase, "{cause:?}");
     }
 }
@@ -59,7 +59,7 @@ fn re_adding_host_cancels_only_config_triggered_leave() {
 fn marks_last_resort_hosts_only_if_all_peers_support_it() {
     let marked = |node: &Node| {
         let view = node.view.clone().unwrap();
-        let last = view.members.into_iter().filter(|(_, member)| member.serves_last());
+        let last = view.members.into_iter().filter(|(_, member)| member.is_last_resort());
         last.map(|(host, _)| host).collect::<Vec<_>>()
     };
     let mut node = host(&["a", "c"]);
@@ -68,11 +68,14 @@ fn marks_last_resort_hosts_only_if_all_peers_support_it() {
     report(&mut node, "c").weight = 0;
     node.drained.insert("dns".into());
     node.view_stale = true;
-    node.more.clear();
+    node.extensions.clear();
     node.update_view();
     assert_eq!(marked(&node), [""; 0], "the others speak protocol 7");
     for name in ["a", "c"] {
-        node.more.insert(name.into(), More { speaks: SERVES_LAST, ..More::nothing() });
+        node.extensions.insert(
+            name.into(),
+            ReportExtension { protocol_version: SERVES_LAST, ..ReportExtension::empty() },
+        );
     }
     node.view_stale = true;
     node.update_view();
@@ -84,20 +87,22 @@ fn marks_last_resort_hosts_only_if_all_peers_support_it() {
 fn leave_timeout_is_longer_when_a_peer_is_about_to_serve() {
     let mut node = busy(&["a"]);
     report(&mut node, "a").state = HostState::Joining;
-    assert_eq!(node.leave_limit(), node.expiry() * 2);
+    assert_eq!(node.leave_timeout(), node.expiry() * 2);
     report(&mut node, "a").candidate = true;
-    assert_eq!(node.leave_limit(), node.expiry() * 3);
+    assert_eq!(node.leave_timeout(), node.expiry() * 3);
     report(&mut node, "a").state = HostState::Serving;
-    assert_eq!(node.leave_limit(), node.expiry() * 3, "it has yet to take over");
+    assert_eq!(node.leave_timeout(), node.expiry() * 3, "it has yet to take over");
 }
 
 #[test]
 fn leaving_host_yields_to_hosts_with_other_protocol_version() {
-    for (part, takes) in [(Part::None, true), (Part::Candidate, false), (Part::Serves, false)] {
+    for (part, takes) in
+        [(ServingRole::None, true), (ServingRole::Candidate, false), (ServingRole::Serving, false)]
+    {
         let mut node = busy(&["a"]);
         peer(&mut node, "a").alive = false;
         node.majority_heard = NOW - ms(5000);
-        node.hear_foreign(NOW, "a".into(), Stamp { incarnation: 2, seq: 1 }, part, true);
+        node.handle_other_version(NOW, "a".into(), Stamp { incarnation: 2, seq: 1 }, part, true);
         node.step(NOW, false);
         assert_eq!(!node.held["dns"].accepted.is_empty(), takes, "{part:?}");
     }

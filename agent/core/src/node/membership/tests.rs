@@ -1,13 +1,13 @@
 use alloc::borrow::ToOwned;
 
 use super::super::leaving::{Cause, Leave};
-use super::super::testing::{NOW, OURS, actions, host, ms, peer, report, set};
-use super::super::{Action, Follow, Input, Partition, Sources, Staged};
+use super::super::testing::{NOW, OUR_CONFIG, actions, host, ms, peer, report, set};
+use super::super::{Action, ConnectionTracking, Input, Partition, Sources, Staged};
 use super::*;
 use crate::report::{Claims, INCARNATION_MAX};
-use crate::view::DefinitionId;
+use crate::view::ConfigId;
 
-const OTHER: DefinitionId = DefinitionId([9; 16]);
+const OTHER: ConfigId = ConfigId([9; 16]);
 
 fn stamp(incarnation: u64, seq: u64) -> Stamp {
     Stamp { incarnation, seq }
@@ -27,11 +27,16 @@ fn from_now(time: Time) -> i64 {
 }
 
 /// Delivers a host's next report, which is its previous report with `change` applied.
-fn says(node: &mut Node, name: &str, acknowledged: Option<Stamp>, change: impl FnOnce(&mut Report)) {
+fn deliver_report(
+    node: &mut Node,
+    name: &str,
+    acknowledged: Option<Stamp>,
+    change: impl FnOnce(&mut Report),
+) {
     let mut report = report(node, name).clone();
     report.stamp.seq = peer(node, name).stamp.seq + 1;
     change(&mut report);
-    node.hear(NOW, Heard { stamp: report.stamp, report: Arc::new(report), acknowledged });
+    node.handle_report(NOW, ReceivedReport { stamp: report.stamp, report: Arc::new(report), acknowledged });
 }
 
 #[test]
@@ -52,14 +57,14 @@ fn accepts_only_newer_reports_from_configured_hosts() {
         let mut node = host(&["a", "configured"]);
         node.peers.remove("configured");
         let mut cluster = node.cluster.clone();
-        cluster.definition = OTHER;
+        cluster.config = OTHER;
         cluster.hosts = [("staged".into(), 1)].into();
-        let follow = Follow { drain_timeout: ms(0), ..Follow::default() };
+        let follow = ConnectionTracking { drain_timeout: ms(0), ..ConnectionTracking::default() };
         node.stage(Staged { cluster, follow, sources: Sources::new() });
         peer(&mut node, "a").heard = NOW - ms(100);
         let state = if name == "leaving" { HostState::Leaving } else { HostState::Serving };
-        let report = Arc::new(Report::plain(name.into(), stamp, OURS, state));
-        node.hear(NOW, Heard { report, stamp, acknowledged: None });
+        let report = Arc::new(Report::minimal(name.into(), stamp, OUR_CONFIG, state));
+        node.handle_report(NOW, ReceivedReport { report, stamp, acknowledged: None });
         assert_eq!(node.peers.get(name).is_some_and(|p| p.heard == NOW), is_news, "{name} {stamp:?}");
     }
 }
@@ -82,10 +87,10 @@ fn report_updates_ack_state() {
     for (incarnation, acknowledged, answered, basis) in cases {
         let mut node = host(&["a", "c"]);
         let a = peer(&mut node, "a");
-        (a.answered, a.basis) = (Some(48), Some(NOW - ms(200)));
-        says(&mut node, "a", acknowledged, |r| r.stamp.incarnation = incarnation);
+        (a.acked_seq, a.basis) = (Some(48), Some(NOW - ms(200)));
+        deliver_report(&mut node, "a", acknowledged, |r| r.stamp.incarnation = incarnation);
         let a = peer(&mut node, "a");
-        let now = (a.answered, a.basis.map(from_now));
+        let now = (a.acked_seq, a.basis.map(from_now));
         assert_eq!(now, (answered, basis), "{incarnation} {acknowledged:?}");
     }
 }
@@ -95,8 +100,10 @@ fn report_updates_ack_state() {
 #[test]
 fn acks_sent_while_held_down_do_not_shorten_probation() {
     let mut node = host(&["a", "c"]);
-    says(&mut node, "a", Some(stamp(7, 50)), |r| (r.deaf, r.state) = (true, HostState::Joining));
-    says(&mut node, "a", Some(stamp(7, 50)), |r| r.deaf = false);
+    deliver_report(&mut node, "a", Some(stamp(7, 50)), |r| {
+        (r.isolated, r.state) = (true, HostState::Joining)
+    });
+    deliver_report(&mut node, "a", Some(stamp(7, 50)), |r| r.isolated = false);
     assert_eq!(peer(&mut node, "a").constant_since, NOW);
 }
 
@@ -108,11 +115,11 @@ fn detects_ack_gap_after_one_lease_and_silence_after_half() {
         let mut node = host(&["a", "c"]);
         let a = peer(&mut node, "a");
         (a.basis, a.heard, a.back) = (Some(NOW - ms(answered)), NOW - ms(heard), NOW - ms(5000));
-        says(&mut node, "a", None, |_| {});
+        deliver_report(&mut node, "a", None, |_| {});
         let a = peer(&mut node, "a");
         assert_eq!((from_now(a.constant_since), from_now(a.back)), (constant_since, back));
     }
-    let known = Known { silent: ms(300), ..Known::default() };
+    let known = PeerAckState { silent: ms(300), ..PeerAckState::default() };
     let report = Arc::clone(&peer(&mut host(&["a"]), "a").report);
     assert_eq!(Peer::from_checkpoint(NOW, report, true, Some(known)).heard, NOW - ms(300));
 }
@@ -131,7 +138,7 @@ fn departed_or_isolated_joining_host_counts_as_down() {
             let mut node = host(&["a", "c"]);
             report(&mut node, "a").claims = claims(&[1]);
             (peer(&mut node, "a").alive, peer(&mut node, "a").lost) = (was_alive, was_lost);
-            says(&mut node, "a", None, |r| (r.state, r.deaf) = (state, deaf));
+            deliver_report(&mut node, "a", None, |r| (r.state, r.isolated) = (state, deaf));
             let a = peer(&mut node, "a");
             assert_eq!((a.alive, a.lost), (alive, was_lost && deaf), "{state:?}, deaf: {deaf}");
             let dies = was_alive && deaf && !alive;
@@ -150,10 +157,10 @@ fn report_changes_invalidate_view_or_slices() {
         ("state", |r| r.state = HostState::Leaving, true, false, 1),
         ("weight", |r| r.weight = 7, true, false, 1),
         ("drained", |r| r.drained = ["dns".into()].into(), true, false, 1),
-        ("ill", |r| r.ill = [("dns".into(), "refused".into())].into(), true, false, 1),
+        ("ill", |r| r.health_failures = [("dns".into(), "refused".into())].into(), true, false, 1),
         ("holds", |r| r.holds = ["dns".into()].into(), true, false, 0),
-        ("blind", |r| r.blind = true, true, false, 0),
-        ("definition", |r| r.definition = OTHER, true, false, 0),
+        ("blind", |r| r.no_delivery = true, true, false, 0),
+        ("definition", |r| r.config = OTHER, true, false, 0),
         ("staged", |r| r.staged = Some(OTHER), false, false, 0),
         ("claims", |r| r.claims = claims(&[1]), false, true, 0),
         ("ready", |r| r.ready = claims(&[1]), false, true, 0),
@@ -162,10 +169,10 @@ fn report_changes_invalidate_view_or_slices() {
     ];
     for (case, change, view, moves, told) in cases {
         let mut node = host(&["a", "c"]);
-        says(&mut node, "a", None, change);
+        deliver_report(&mut node, "a", None, change);
         assert_eq!((node.view_stale, node.moves_stale), (*view, *moves), "{case}");
         let actions = actions(&mut node);
-        assert!(actions.iter().all(|action| matches!(action, Action::Note(_))), "{case}: {actions:?}");
+        assert!(actions.iter().all(|action| matches!(action, Action::EmitEvent(_))), "{case}: {actions:?}");
         assert_eq!(actions.len(), *told, "{case}: {actions:?}");
     }
 }
@@ -184,13 +191,13 @@ fn acks_waiting_peer_immediately() {
         let mut node = host(&["a", "c"]);
         let view = node.view.as_ref().map(|view| view.id);
         change(peer(&mut node, "a"));
-        says(&mut node, "a", None, |r| r.view = view);
+        deliver_report(&mut node, "a", None, |r| r.view = view);
         let answers =
             |a: &Action| matches!(a, Action::Publish { to: Recipients::One(host), .. } if host == "a");
         assert_eq!(actions(&mut node).iter().any(answers), *told, "{case}");
     }
     let mut node = host(&["a", "c"]);
-    says(&mut node, "a", None, |r| r.view = None);
+    deliver_report(&mut node, "a", None, |r| r.view = None);
     assert_eq!(actions(&mut node), [], "it leaves our view");
 }
 
@@ -204,14 +211,14 @@ fn new_incarnation_exceeds_any_seen_by_peers() {
         (stamp(INCARNATION_MAX + 1, 0), 7),
     ] {
         let mut node = host(&["a", "c"]);
-        says(&mut node, "a", Some(heard), |_| {});
+        deliver_report(&mut node, "a", Some(heard), |_| {});
         assert_eq!(node.incarnation(), next, "{heard:?}");
         for (phase, then) in
-            [(Phase::Leaving(Leave::new(Cause::Told, NOW)), Phase::Left), (Phase::Left, Phase::Left)]
+            [(Phase::Leaving(Leave::new(Cause::Requested, NOW)), Phase::Left), (Phase::Left, Phase::Left)]
         {
             let mut node = host(&["a", "c"]);
             node.phase = phase;
-            says(&mut node, "a", Some(heard), |_| {});
+            deliver_report(&mut node, "a", Some(heard), |_| {});
             assert_eq!((node.incarnation(), node.phase), (7, if next == 7 { phase } else { then }));
             assert_eq!(node.name_conflicts > 0, next > 7 && phase != Phase::Left);
         }
@@ -224,7 +231,7 @@ fn stops_rejoining_after_nine_name_conflicts() {
     let mut gives_way = 0;
     for _ in 0..12 {
         let before = node.incarnation();
-        node.hear_of_later_incarnation(NOW, stamp(before + 1, 0));
+        node.handle_later_incarnation(NOW, stamp(before + 1, 0));
         gives_way += u32::from(node.incarnation() > before);
     }
     assert_eq!(gives_way, 9);
@@ -239,18 +246,18 @@ fn isolated_host_with_two_live_peers_ends_incarnation() {
         (399, 400, |_| {}, false),
         (400, 399, |_| {}, false),
         (400, 400, |n| peer(n, "c").alive = false, false),
-        (400, 400, |n| n.deaf = true, false),
+        (400, 400, |n| n.isolated = true, false),
         (400, 400, |n| n.phase = Phase::Joining { since: NOW }, false),
     ];
     for (ears, back, change, ends) in cases {
         let mut node = host(&["a", "c"]);
-        node.ears = NOW - ms(*ears);
+        node.last_frame = NOW - ms(*ears);
         peer(&mut node, "a").back = NOW - ms(*back);
         change(&mut node);
-        assert_eq!((node.end_deaf_incarnation(NOW), node.incarnation() > 7), (*ends, *ends));
+        assert_eq!((node.restart_if_isolated(NOW), node.incarnation() > 7), (*ends, *ends));
         // A joining host also reports that it is isolated.
         let joins = matches!(node.phase, Phase::Joining { .. });
-        let says_so = |a: &Action| matches!(a, Action::Publish { report, .. } if report.deaf);
+        let says_so = |a: &Action| matches!(a, Action::Publish { report, .. } if report.isolated);
         assert_eq!(actions(&mut node).iter().any(says_so), *ends || joins);
     }
 }
@@ -258,14 +265,14 @@ fn isolated_host_with_two_live_peers_ends_incarnation() {
 #[test]
 fn listening_starts_after_kernel_reset_and_restarts_on_first_frame() {
     let mut node = host(&["a", "c"]);
-    node.begin(NOW, 8);
-    node.committed(NOW + ms(10), node.change_id, true);
-    assert_eq!((node.phase, node.deaf), (Phase::Joining { since: NOW + ms(10) }, true));
-    says(&mut node, "a", None, |_| {});
+    node.start_incarnation(NOW, 8);
+    node.handle_commit(NOW + ms(10), node.change_id, true);
+    assert_eq!((node.phase, node.isolated), (Phase::Joining { since: NOW + ms(10) }, true));
+    deliver_report(&mut node, "a", None, |_| {});
     for at in [20, 30] {
-        node.hear_frame(NOW + ms(at));
-        assert_eq!((node.phase, node.deaf), (Phase::Joining { since: NOW + ms(20) }, false));
-        assert_eq!(node.ears, NOW + ms(at));
+        node.handle_frame(NOW + ms(at));
+        assert_eq!((node.phase, node.isolated), (Phase::Joining { since: NOW + ms(20) }, false));
+        assert_eq!(node.last_frame, NOW + ms(at));
     }
     // Earlier reports are not acknowledged.
     assert_eq!(node.report().heard["a"], stamp(1, 0));
@@ -280,16 +287,16 @@ fn stall_does_not_count_as_peer_silence() {
     {
         let mut node = host(&["a", "c"]);
         let before = NOW - ms(500);
-        node.hear_foreign(before, "c".into(), stamp(1, 1), Part::None, false);
+        node.handle_other_version(before, "c".into(), stamp(1, 1), ServingRole::None, false);
         node.phase = Phase::Joining { since: before };
-        (node.ears, node.candidate_since, node.next_heartbeat) = (before, Some(before), NOW);
+        (node.last_frame, node.candidate_since, node.next_heartbeat) = (before, Some(before), NOW);
         peer(&mut node, "a").heard = before;
-        node.excuse(ms(gap));
+        node.compensate_for_stall(ms(gap));
         let Phase::Joining { since: listens } = node.phase else { panic!("{:?}", node.phase) };
         let foreign = node.foreign["c"].heard;
         let moved = [Some(peer(&mut node, "a").heard), Some(listens), node.candidate_since, foreign];
         assert_eq!(moved.map(|time| time.map(from_now)), [Some(since); 4], "{gap} ms");
-        assert_eq!((from_now(node.ears), from_now(node.next_heartbeat)), (ears, speaks), "{gap} ms");
+        assert_eq!((from_now(node.last_frame), from_now(node.next_heartbeat)), (ears, speaks), "{gap} ms");
     }
 }
 
@@ -299,8 +306,8 @@ fn sends_heartbeat_early_on_peer_report() {
     for (at, hears, speaks) in [(74, true, false), (75, true, true), (99, false, false), (100, false, true)] {
         let mut node = host(&["a"]);
         let (report, acknowledged) = (Arc::clone(&peer(&mut node, "a").report), Some(node.stamp));
-        let heard = Heard { report, stamp: stamp(1, 11), acknowledged };
-        let input = if hears { Input::Heard([heard].into()) } else { Input::Tick };
+        let heard = ReceivedReport { report, stamp: stamp(1, 11), acknowledged };
+        let input = if hears { Input::ReportsReceived([heard].into()) } else { Input::Tick };
         node.handle(NOW + ms(at), input);
         let next = if speaks { NOW + ms(at) + ms(100) } else { NOW + ms(100) };
         assert_eq!(node.next_heartbeat, next, "{at} ms");
@@ -313,14 +320,14 @@ fn silent_peer_and_related_state_expire() {
         let mut node = host(&["a", "c"]);
         peer(&mut node, "a").heard = NOW - ms(ago);
         (peer(&mut node, "c").heard, peer(&mut node, "c").alive) = (NOW - ms(5000), false);
-        node.left_definition = Some((OTHER, NOW - ms(ago)));
-        node.hear_other_secret(NOW - ms(ago) - UNAUTHENTICATED_INTERVAL, "a".into());
+        node.previous_config = Some((OTHER, NOW - ms(ago)));
+        node.handle_unauthenticated(NOW - ms(ago) - UNAUTHENTICATED_INTERVAL, "a".into());
         node.expire(NOW);
         assert_eq!(peer(&mut node, "a").alive, !gone);
         assert_eq!((node.view_stale, node.moves_stale), (gone, gone));
-        assert_eq!((node.left_definition.is_none(), node.unauthenticated.is_empty()), (gone, gone));
-        let event = Event::HostGone { host: "a".into(), silent_ms: ago };
-        let notes = if gone { [Action::Note(event)].into() } else { Vec::new() };
+        assert_eq!((node.previous_config.is_none(), node.unauthenticated.is_empty()), (gone, gone));
+        let event = Event::HostDown { host: "a".into(), silent_ms: ago };
+        let notes = if gone { [Action::EmitEvent(event)].into() } else { Vec::new() };
         assert_eq!(node.actions.drain(..).collect::<Vec<_>>(), notes);
     }
 }
@@ -333,25 +340,25 @@ fn slices_of_peer_missing_after_rejoin_are_orphaned() {
     }
     peer(&mut node, "c").alive = false;
     (peer(&mut node, "d").alive, peer(&mut node, "d").lost) = (false, true);
-    node.forget_peers();
+    node.reset_peers();
     // Reports received by the previous incarnation are not acknowledged.
     assert_eq!(node.report().heard["a"], stamp(1, 0));
-    node.miss(NOW);
+    node.record_lost_peers(NOW);
     assert_eq!(*node.orphans.slices(), claims(&[0, 2]));
     assert!(node.peers.values().all(|peer| !peer.lost));
 }
 
 /// Simulates another machine that has used the host's name `times` times and was last heard from `ago` milliseconds
 /// ago.
-fn taken(node: &mut Node, times: u32, ago: u64) {
-    (node.name_conflicts, node.namesake) = (times, Some((stamp(8, 1), NOW - ms(ago))));
+fn set_name_conflict(node: &mut Node, times: u32, ago: u64) {
+    (node.name_conflicts, node.duplicate_name) = (times, Some((stamp(8, 1), NOW - ms(ago))));
 }
 
 /// Makes `a` serve with a different secret, and puts `c`, which uses our secret, into `state`.
-fn apart(node: &mut Node, state: HostState) {
+fn set_peer_with_other_secret(node: &mut Node, state: HostState) {
     node.peers.remove("a");
-    node.serve_apart.insert("a".into(), NOW);
-    node.answered_by = Some([2; 6]);
+    node.serving_with_other_secret.insert("a".into(), NOW);
+    node.vip_responder = Some([2; 6]);
     report(node, "c").state = state;
 }
 
@@ -363,25 +370,25 @@ fn hold_reasons_for_joining_host() {
     // Columns: case name, listening time in milliseconds, a change to the host, and the expected hold reason.
     let cases: &[(&str, u64, Change, Option<HoldReason>)] = &[
         ("all have answered", 1000, |_| {}, None),
-        ("its name was taken", 1000, |n| taken(n, 9, 869), Some(HoldReason::NameTaken)),
-        ("its name was taken less often", 1000, |n| taken(n, 8, 869), None),
-        ("who took its name has gone", 1000, |n| taken(n, 9, 870), None),
+        ("its name was taken", 1000, |n| set_name_conflict(n, 9, 869), Some(HoldReason::NameTaken)),
+        ("its name was taken less often", 1000, |n| set_name_conflict(n, 8, 869), None),
+        ("who took its name has gone", 1000, |n| set_name_conflict(n, 9, 870), None),
         ("it has no link", 1000, |n| n.link_up = false, Some(HoldReason::NoLink)),
-        ("it is deaf", 1000, |n| n.deaf = true, Some(HoldReason::Deaf)),
+        ("it is deaf", 1000, |n| n.isolated = true, Some(HoldReason::Isolated)),
         (
             "another definition",
             1000,
-            |n| ["a", "c"].into_iter().for_each(|name| report(n, name).definition = OTHER),
-            Some(HoldReason::Definition { hosts: names(&["a", "c"]) }),
+            |n| ["a", "c"].into_iter().for_each(|name| report(n, name).config = OTHER),
+            Some(HoldReason::Config { hosts: names(&["a", "c"]) }),
         ),
         (
             "another version",
             1000,
-            |n| n.hear_foreign(NOW, "a".into(), stamp(1, 1), Part::Serves, false),
+            |n| n.handle_other_version(NOW, "a".into(), stamp(1, 1), ServingRole::Serving, false),
             Some(HoldReason::Version { hosts: names(&["a"]) }),
         ),
-        ("one has not answered", 1739, |n| peer(n, "a").answered = None, listening(&["a"])),
-        ("one does not answer", 1740, |n| peer(n, "a").answered = None, None),
+        ("one has not answered", 1739, |n| peer(n, "a").acked_seq = None, listening(&["a"])),
+        ("one does not answer", 1740, |n| peer(n, "a").acked_seq = None, None),
         ("one was heard too early", 1000, |n| peer(n, "a").heard = NOW - ms(1001), listening(&["a"])),
         ("one was heard in time", 1000, |n| peer(n, "a").heard = NOW - ms(1000), None),
         ("all are dead", 1739, dead, listening(&["a", "c"])),
@@ -391,7 +398,7 @@ fn hold_reasons_for_joining_host() {
             1740,
             |n| {
                 n.peers.clear();
-                n.hear_other_secret(NOW, "a".into());
+                n.handle_unauthenticated(NOW, "a".into());
             },
             Some(HoldReason::Secret { hosts: names(&["a"]) }),
         ),
@@ -400,20 +407,28 @@ fn hold_reasons_for_joining_host() {
             1740,
             |n| {
                 n.peers.remove("a");
-                n.hear_other_secret(NOW, "a".into());
+                n.handle_unauthenticated(NOW, "a".into());
             },
             None,
         ),
-        ("somebody serves by another secret, and nobody by ours", 1740, |n| apart(n, HostState::Joining), {
-            Some(HoldReason::Secret { hosts: names(&["a"]) })
-        }),
-        ("somebody serves by either secret", 1740, |n| apart(n, HostState::Serving), None),
+        (
+            "somebody serves by another secret, and nobody by ours",
+            1740,
+            |n| set_peer_with_other_secret(n, HostState::Joining),
+            { Some(HoldReason::Secret { hosts: names(&["a"]) }) },
+        ),
+        (
+            "somebody serves by either secret",
+            1740,
+            |n| set_peer_with_other_secret(n, HostState::Serving),
+            None,
+        ),
         (
             "what it sends does not arrive",
             1740,
             |n| {
                 n.lease = Default::default();
-                peer(n, "a").answered = None;
+                peer(n, "a").acked_seq = None;
             },
             Some(HoldReason::Unconfirmed { hosts: names(&["a"]) }),
         ),
@@ -441,8 +456,7 @@ fn hold_reasons_for_joining_host() {
             |n| {
                 n.peers.remove("a");
                 n.partition = Partition::Majority;
-                (report(n, "c").definition, report(n, "c").state) =
-                    (DefinitionId([1; 16]), HostState::Joining);
+                (report(n, "c").config, report(n, "c").state) = (ConfigId([1; 16]), HostState::Joining);
             },
             Some(HoldReason::Minority { missing: names(&["a"]) }),
         ),
@@ -451,7 +465,7 @@ fn hold_reasons_for_joining_host() {
             "it has not been a candidate for an expiry beside another version",
             1740,
             |n| {
-                n.hear_foreign(NOW, "a".into(), stamp(1, 1), Part::None, false);
+                n.handle_other_version(NOW, "a".into(), stamp(1, 1), ServingRole::None, false);
                 n.candidate_since = Some(NOW - ms(869));
             },
             listening(&[]),
@@ -460,7 +474,7 @@ fn hold_reasons_for_joining_host() {
             "it has",
             1740,
             |n| {
-                n.hear_foreign(NOW, "a".into(), stamp(1, 1), Part::None, false);
+                n.handle_other_version(NOW, "a".into(), stamp(1, 1), ServingRole::None, false);
                 n.candidate_since = Some(NOW - ms(870));
             },
             None,

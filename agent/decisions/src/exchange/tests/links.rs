@@ -185,9 +185,13 @@ fn rapidly_changing_bodies_do_not_trigger_small_mtu_fallback() {
         net.reports[0].weight = weight;
         net.heartbeats(2);
     }
-    assert_eq!(net.hosts[0].narrow(at(net.now)).count(), 0);
+    assert_eq!(net.hosts[0].small_mtu_hosts(at(net.now)).count(), 0);
     net.heartbeats(8);
-    assert_eq!(net.hosts[0].narrow(at(net.now)).collect::<Vec<_>>(), ["h2"], "it misses one that stays");
+    assert_eq!(
+        net.hosts[0].small_mtu_hosts(at(net.now)).collect::<Vec<_>>(),
+        ["h2"],
+        "it misses one that stays"
+    );
 }
 
 /// A report with a third of 1,024 slices for each of eight services does not fit in one small message.
@@ -206,7 +210,7 @@ fn host_with_small_mtu_receives_every_change() {
         assert_eq!(heard.claims, net.reports[0].claims, "change {step}");
         net.ensure_all_heard(200);
     }
-    let narrow: Vec<&str> = net.hosts[0].narrow(at(net.now)).collect();
+    let narrow: Vec<&str> = net.hosts[0].small_mtu_hosts(at(net.now)).collect();
     assert_eq!(narrow, ["h2"]);
 }
 
@@ -217,7 +221,7 @@ fn restarted_agent_receives_final_message_of_departed_host() {
     net.heartbeats(20);
     net.reports[2].state = HostState::Left;
     net.heartbeat();
-    net.begin_anew(0, 1000);
+    net.restart(0, 1000);
     net.reports[0].stamp.seq = 10_000;
     for _ in 0..3 {
         net.now += INTERVAL_MS;

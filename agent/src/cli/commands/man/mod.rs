@@ -89,7 +89,7 @@ fn trailing_sections(command: &Command) -> String {
     let name = command.get_display_name().unwrap_or("onemac");
     let words = name.strip_prefix("onemac").unwrap_or_default().replace('-', " ");
     let mut text = String::new();
-    if let Some(examples) = examples::of(words.trim()) {
+    if let Some(examples) = examples::for_command(words.trim()) {
         let _ = write!(text, ".SH EXAMPLES\n{}", markdown::verbatim(&examples));
     }
     if name == "onemac" {

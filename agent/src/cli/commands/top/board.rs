@@ -8,7 +8,7 @@ use crate::observe::traffic::Rates;
 use crate::util::error::Result;
 
 /// Maximum number of events to keep.
-const EVENTS: usize = 100;
+const MAX_EVENTS: usize = 100;
 
 pub struct Board {
     /// Most recent status received from the agent.
@@ -18,12 +18,12 @@ pub struct Board {
     /// Recent events, oldest first.
     pub events: Vec<Event>,
     /// Error from the latest status request, if it failed.
-    pub silence: Option<String>,
+    pub status_error: Option<String>,
     /// Index of the selected host, to which commands apply.
-    pub chosen: usize,
+    pub selected: usize,
     pub mode: Mode,
     /// Result of the last command.
-    pub said: Option<String>,
+    pub message: Option<String>,
     pub colours: bool,
 }
 
@@ -31,29 +31,29 @@ pub struct Board {
 pub enum Mode {
     Watching,
     /// The user is typing a weight.
-    Weighing(String),
+    EditingWeight(String),
     /// A command is waiting for confirmation.
-    Asking(String, CommandRequest),
+    Confirming(String, CommandRequest),
 }
 
 /// Action requested by a key press.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Choice {
+pub enum KeyAction {
     Quit,
-    Carry(CommandRequest),
+    Execute(CommandRequest),
 }
 
 impl Board {
     pub fn new(status: Status, colours: bool) -> Self {
-        let chosen = status.hosts.iter().position(|host| host.name == status.host).unwrap_or(0);
+        let selected = status.hosts.iter().position(|host| host.name == status.host).unwrap_or(0);
         Board {
             status,
             rates: None,
             events: Vec::new(),
-            silence: None,
-            chosen,
+            status_error: None,
+            selected,
             mode: Mode::Watching,
-            said: None,
+            message: None,
             colours,
         }
     }
@@ -63,92 +63,92 @@ impl Board {
         match status {
             Ok(status) => {
                 let name = self.host().map(|host| host.name.clone());
-                self.chosen =
+                self.selected =
                     status.hosts.iter().position(|host| Some(&host.name) == name.as_ref()).unwrap_or(0);
                 self.status = status;
-                self.silence = None;
+                self.status_error = None;
             }
-            Err(error) => self.silence = Some(error.to_string()),
+            Err(error) => self.status_error = Some(error.to_string()),
         }
     }
 
     /// Appends new events, keeping only as many as a screen can show.
-    pub fn tell(&mut self, events: Vec<Event>) {
+    pub fn push_events(&mut self, events: Vec<Event>) {
         self.events.extend(events);
-        let surplus = self.events.len().saturating_sub(EVENTS);
+        let surplus = self.events.len().saturating_sub(MAX_EVENTS);
         self.events.drain(..surplus);
     }
 
-    pub fn say(&mut self, text: String) {
-        self.said = Some(text);
+    pub fn set_message(&mut self, text: String) {
+        self.message = Some(text);
     }
 
     /// Returns the selected host.
     pub fn host(&self) -> Option<&Host> {
-        self.status.hosts.get(self.chosen)
+        self.status.hosts.get(self.selected)
     }
 
-    pub fn press(&mut self, key: Key) -> Option<Choice> {
+    pub fn handle_key(&mut self, key: Key) -> Option<KeyAction> {
         if key == Key::Ctrl('c') {
-            return Some(Choice::Quit);
+            return Some(KeyAction::Quit);
         }
         match std::mem::replace(&mut self.mode, Mode::Watching) {
             Mode::Watching => self.command(key),
-            Mode::Weighing(mut typed) => {
+            Mode::EditingWeight(mut typed) => {
                 match key {
                     Key::Char(digit @ '0'..='9') if typed.len() < 3 => typed.push(digit),
                     Key::Backspace => drop(typed.pop()),
                     Key::Char('\n') => {
-                        self.weigh(&typed);
+                        self.submit_weight(&typed);
                         return None;
                     }
                     Key::Esc | Key::Char('q') => return None,
                     _ => {}
                 }
-                self.mode = Mode::Weighing(typed);
+                self.mode = Mode::EditingWeight(typed);
                 None
             }
-            Mode::Asking(_, request) => (key == Key::Char('y')).then_some(Choice::Carry(request)),
+            Mode::Confirming(_, request) => (key == Key::Char('y')).then_some(KeyAction::Execute(request)),
         }
     }
 
-    fn command(&mut self, key: Key) -> Option<Choice> {
-        self.said = None;
+    fn command(&mut self, key: Key) -> Option<KeyAction> {
+        self.message = None;
         let last = self.status.hosts.len().saturating_sub(1);
         match key {
-            Key::Char('q') | Key::Esc => return Some(Choice::Quit),
-            Key::Up | Key::Char('k') => self.chosen = self.chosen.saturating_sub(1),
-            Key::Down | Key::Char('j') => self.chosen = (self.chosen + 1).min(last),
-            Key::Home => self.chosen = 0,
-            Key::End => self.chosen = last,
-            Key::Char('d') => self.ask(
+            Key::Char('q') | Key::Esc => return Some(KeyAction::Quit),
+            Key::Up | Key::Char('k') => self.selected = self.selected.saturating_sub(1),
+            Key::Down | Key::Char('j') => self.selected = (self.selected + 1).min(last),
+            Key::Home => self.selected = 0,
+            Key::End => self.selected = last,
+            Key::Char('d') => self.request_confirmation(
                 |host| format!("Drain {host}? New clients go to other hosts; connections are kept."),
                 AdminCommand::Drain { service: None },
             ),
-            Key::Char('r') => self.ask(
+            Key::Char('r') => self.request_confirmation(
                 |host| format!("Resume {host}? It will accept new clients again."),
                 AdminCommand::Resume { service: None },
             ),
-            Key::Char('w') => self.mode = Mode::Weighing(String::new()),
+            Key::Char('w') => self.mode = Mode::EditingWeight(String::new()),
             _ => {}
         }
         None
     }
 
-    fn weigh(&mut self, typed: &str) {
+    fn submit_weight(&mut self, typed: &str) {
         match typed.parse() {
-            Ok(weight @ 0..=100) => self.ask(
+            Ok(weight @ 0..=100) => self.request_confirmation(
                 |host| format!("Set the weight of {host} to {weight}? Clients will be rebalanced."),
                 AdminCommand::Weight { weight },
             ),
-            _ => self.say(format!("the weight must be a number from 0 to 100, not `{typed}`")),
+            _ => self.set_message(format!("the weight must be a number from 0 to 100, not `{typed}`")),
         }
     }
 
-    fn ask(&mut self, question: impl FnOnce(&str) -> String, command: AdminCommand) {
+    fn request_confirmation(&mut self, question: impl FnOnce(&str) -> String, command: AdminCommand) {
         if let Some(host) = self.host().map(|host| host.name.clone()) {
             let question = question(&host);
-            self.mode = Mode::Asking(question, CommandRequest { host: Some(host), command });
+            self.mode = Mode::Confirming(question, CommandRequest { host: Some(host), command });
         }
     }
 }

@@ -23,7 +23,7 @@ use ratatui::termion::input::TermRead;
 use ratatui::termion::raw::IntoRawMode;
 use ratatui::termion::screen::IntoAlternateScreen;
 
-use self::board::{Board, Choice};
+use self::board::{Board, KeyAction};
 use super::{admin, inspect};
 use crate::control::messages::Status;
 use crate::observe::events::Event;
@@ -31,26 +31,26 @@ use crate::observe::traffic::{Rates, Traffic};
 use crate::util::error::{Failure, Result};
 
 /// Interval at which the agent is polled.
-const EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum delay before a terminal resize or a signal is noticed.
-const TURN: Duration = Duration::from_millis(200);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Messages from the background threads to the UI thread.
-enum News {
+enum UiMessage {
     Key(Key),
     Status(Box<Result<Status>>, Option<Rates>),
     Events(Vec<Event>),
     /// Result of a command.
-    Said(String),
+    CommandResult(String),
 }
 
 /// Set when a termination signal is received.
-static ENDED: AtomicBool = AtomicBool::new(false);
+static SHOULD_EXIT: AtomicBool = AtomicBool::new(false);
 
 /// Runs `onemac top`.
 pub fn top(run_dir: &Path) -> Result<()> {
     // Query the agent before taking over the terminal, so that a missing agent is reported as a normal error message.
-    let first: Status = inspect::ask(run_dir, "/status")?;
+    let first: Status = inspect::query(run_dir, "/status")?;
     let dumb = std::env::var("TERM").is_ok_and(|term| term == "dumb") || std::env::var_os("TERM").is_none();
     if dumb || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         return Err(Failure::failed(
@@ -60,7 +60,7 @@ pub fn top(run_dir: &Path) -> Result<()> {
     }
     let colours = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let mut board = Board::new(first, colours);
-    end_in_order();
+    install_signal_handlers();
     let (tell, news) = mpsc::channel();
     watch(run_dir.to_owned(), tell.clone());
     read_keys(tell.clone());
@@ -83,9 +83,9 @@ pub fn top(run_dir: &Path) -> Result<()> {
 }
 
 /// Installs signal handlers so that the terminal is also restored when a signal terminates the process.
-fn end_in_order() {
+fn install_signal_handlers() {
     extern "C" fn end(_: nix::libc::c_int) {
-        ENDED.store(true, Ordering::Relaxed);
+        SHOULD_EXIT.store(true, Ordering::Relaxed);
     }
     for ending in [Signal::SIGTERM, Signal::SIGHUP, Signal::SIGINT] {
         // SAFETY: the handler only stores to an atomic.
@@ -93,70 +93,75 @@ fn end_in_order() {
     }
 }
 
-fn watch(run_dir: PathBuf, tell: Sender<News>) {
+fn watch(run_dir: PathBuf, tell: Sender<UiMessage>) {
     thread::spawn(move || {
         let mut traffic = Traffic::default();
         let mut after = 0;
         loop {
             let question = format!("/events?after={after}&wait=false");
-            let events: Vec<Event> = inspect::ask(&run_dir, &question).unwrap_or_default();
+            let events: Vec<Event> = inspect::query(&run_dir, &question).unwrap_or_default();
             after = events.last().map_or(after, |event| event.id);
-            if tell.send(News::Events(events)).is_err() {
+            if tell.send(UiMessage::Events(events)).is_err() {
                 return;
             }
             let status = inspect::sorted_status(&run_dir);
             let rates = status.as_ref().ok().and_then(|status| traffic.read(status));
-            if tell.send(News::Status(Box::new(status), rates)).is_err() {
+            if tell.send(UiMessage::Status(Box::new(status), rates)).is_err() {
                 return;
             }
-            thread::sleep(EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
     });
 }
 
-fn read_keys(tell: Sender<News>) {
+fn read_keys(tell: Sender<UiMessage>) {
     thread::spawn(move || {
         for key in io::stdin().keys().map_while(io::Result::ok) {
-            if tell.send(News::Key(key)).is_err() {
+            if tell.send(UiMessage::Key(key)).is_err() {
                 return;
             }
         }
         // Standard input is closed, so exit.
-        ENDED.store(true, Ordering::Relaxed);
+        SHOULD_EXIT.store(true, Ordering::Relaxed);
     });
 }
 
-fn show(board: &mut Board, news: &Receiver<News>, tell: &Sender<News>, run_dir: &Path) -> io::Result<()> {
+fn show(
+    board: &mut Board,
+    news: &Receiver<UiMessage>,
+    tell: &Sender<UiMessage>,
+    run_dir: &Path,
+) -> io::Result<()> {
     let screen = io::stdout().into_raw_mode()?.into_alternate_screen()?;
     let mut terminal = Terminal::new(TermionBackend::new(screen))?;
-    while !ENDED.load(Ordering::Relaxed) {
+    while !SHOULD_EXIT.load(Ordering::Relaxed) {
         // `draw` re-reads the terminal size on every call.
         terminal.draw(|frame| view::draw(frame, board))?;
-        let key = match news.recv_timeout(TURN) {
-            Ok(News::Status(status, rates)) => {
+        let key = match news.recv_timeout(REDRAW_INTERVAL) {
+            Ok(UiMessage::Status(status, rates)) => {
                 board.update(*status, rates);
                 continue;
             }
-            Ok(News::Events(events)) => {
-                board.tell(events);
+            Ok(UiMessage::Events(events)) => {
+                board.push_events(events);
                 continue;
             }
-            Ok(News::Said(text)) => {
-                board.say(text);
+            Ok(UiMessage::CommandResult(text)) => {
+                board.set_message(text);
                 continue;
             }
-            Ok(News::Key(key)) => key,
+            Ok(UiMessage::Key(key)) => key,
             Err(RecvTimeoutError::Timeout) => continue,
             Err(RecvTimeoutError::Disconnected) => break,
         };
-        match board.press(key) {
+        match board.handle_key(key) {
             None => {}
-            Some(Choice::Quit) => break,
-            Some(Choice::Carry(request)) => {
+            Some(KeyAction::Quit) => break,
+            Some(KeyAction::Execute(request)) => {
                 let (run_dir, tell) = (run_dir.to_owned(), tell.clone());
                 thread::spawn(move || {
                     let said = admin::send(&run_dir, "/order", &request);
-                    tell.send(News::Said(said.unwrap_or_else(|error| error.to_string())))
+                    tell.send(UiMessage::CommandResult(said.unwrap_or_else(|error| error.to_string())))
                 });
             }
         }

@@ -11,10 +11,10 @@ use crate::cli::commands::status;
 use crate::control::messages::{Host, Status};
 use crate::observe::conditions::host_state;
 use crate::observe::events::{Event, Level};
-use crate::observe::summary::troubles;
+use crate::observe::summary::group_warnings;
 
 /// Minimum terminal size needed to show anything useful.
-const SMALLEST: (u16, u16) = (40, 8);
+const MIN_SIZE: (u16, u16) = (40, 8);
 /// Minimum terminal width at which events are shown next to the warnings.
 const WIDE: u16 = 130;
 /// Maximum width of the bar that shows a host's share.
@@ -22,7 +22,7 @@ const BAR: usize = 20;
 
 pub fn draw(frame: &mut Frame, board: &Board) {
     let area = frame.area();
-    if area.width < SMALLEST.0 || area.height < SMALLEST.1 {
+    if area.width < MIN_SIZE.0 || area.height < MIN_SIZE.1 {
         return frame.render_widget(Paragraph::new("terminal too small; press q to quit"), area);
     }
     let status = &board.status;
@@ -46,23 +46,23 @@ pub fn draw(frame: &mut Frame, board: &Board) {
         }
     };
     frame.render_widget(Paragraph::new(details(board)).wrap(Wrap { trim: false }), rest);
-    frame.render_widget(Paragraph::new(footing(board)), foot);
+    frame.render_widget(Paragraph::new(footer(board)), foot);
 }
 
 fn heading(board: &Board) -> Vec<Line<'static>> {
     let status = &board.status;
     let vips: Vec<String> = status.vips.iter().map(ToString::to_string).collect();
     let view = status::membership(status);
-    let second = match &board.silence {
+    let second = match &board.status_error {
         Some(why) => format!("AGENT NOT RESPONDING, data is stale: {why}"),
         None => format!("host {} ({})  {view}  lease {} ms", status.host, status.state, status.lease_ms),
     };
     let bold = Style::new().add_modifier(Modifier::BOLD);
     let mut lines = vec![
         Line::styled(format!("cluster {}  VIP {}", status.cluster, vips.join(" ")), bold),
-        Line::styled(second, if board.silence.is_some() { bold } else { Style::new() }),
+        Line::styled(second, if board.status_error.is_some() { bold } else { Style::new() }),
     ];
-    lines.extend(board.rates.map(|rates| Line::raw(format!("{}: {rates}", status.device))));
+    lines.extend(board.rates.map(|rates| Line::raw(format!("{}: {rates}", status.interface))));
     lines
 }
 
@@ -71,12 +71,12 @@ fn rows(board: &Board, room: usize, width: u16) -> Vec<Line<'static>> {
     let status = &board.status;
     let name = status.hosts.iter().map(|host| host.name.len()).max().unwrap_or(0).clamp(4, 16);
     let heading = format!("  {:name$}  {:8}  WEIGHT LAST SEEN   SHARE", "HOST", "STATE");
-    let from = (board.chosen + 1).saturating_sub(room);
+    let from = (board.selected + 1).saturating_sub(room);
     let mut lines = vec![Line::styled(heading, Style::new().add_modifier(Modifier::BOLD))];
     for (number, host) in status.hosts.iter().enumerate().skip(from).take(room) {
-        let mark = if number == board.chosen { '>' } else { ' ' };
+        let mark = if number == board.selected { '>' } else { ' ' };
         let shown: String = host.name.chars().take(name).collect();
-        let heard = status::heard(host, &status.host);
+        let heard = status::format_last_seen(host, &status.host);
         let text = format!(
             "{mark} {shown:name$}  {:8}  {:>6}  {heard:>8}   {}",
             host_state(&host.state),
@@ -89,7 +89,7 @@ fn rows(board: &Board, room: usize, width: u16) -> Vec<Line<'static>> {
             (true, "serving") => Style::new(),
             (true, _) => Style::new().fg(Color::Yellow),
         };
-        if number == board.chosen {
+        if number == board.selected {
             style = style.add_modifier(Modifier::REVERSED);
         }
         lines.push(Line::styled(format!("{text:0$}", usize::from(width)), style));
@@ -109,7 +109,7 @@ fn share(host: &Host, status: &Status) -> String {
 fn details(board: &Board) -> Vec<Line<'static>> {
     let mut lines = vec![Line::default()];
     let bad = if board.colours { Style::new().fg(Color::Red) } else { Style::new() };
-    for trouble in troubles(&board.status) {
+    for trouble in group_warnings(&board.status) {
         let what = trouble.lines();
         lines.extend(what.map(|what| Line::styled(format!("! {what}"), bad.add_modifier(Modifier::BOLD))));
         lines.push(Line::raw(format!("  -> {}", trouble.remedy)));
@@ -131,15 +131,17 @@ fn events(board: &Board) -> Vec<Line<'static>> {
     [Line::default()].into_iter().chain(board.events.iter().rev().map(line)).collect()
 }
 
-fn footing(board: &Board) -> Line<'static> {
+fn footer(board: &Board) -> Line<'static> {
     let reversed = Style::new().add_modifier(Modifier::REVERSED);
     let host = board.host().map(|host| host.name.clone()).unwrap_or_default();
     match &board.mode {
-        Mode::Asking(question, _) => {
+        Mode::Confirming(question, _) => {
             Line::from(vec![Span::styled("y/n", reversed), Span::raw(format!(" {question}"))])
         }
-        Mode::Weighing(typed) => Line::raw(format!("New weight of {host}, 0 to 100: {typed}_  (Enter, Esc)")),
-        Mode::Watching => match &board.said {
+        Mode::EditingWeight(typed) => {
+            Line::raw(format!("New weight of {host}, 0 to 100: {typed}_  (Enter, Esc)"))
+        }
+        Mode::Watching => match &board.message {
             Some(said) => {
                 let said = said.lines().next().unwrap_or_default();
                 Line::raw(format!("{said}   (d drain, r resume, w weight, q quit)"))

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use onemac_core::node::HostStatus;
-use onemac_decisions::definitions::differing;
+use onemac_decisions::configs::differing_keys;
 
 use super::{Detector, about_hosts};
 use crate::observe::conditions::Condition;
@@ -13,7 +13,7 @@ impl Detector<'_> {
         let listed = self.peer_names(|host| {
             host.alive && self.has_other_config(host) && !self.is_named_by_hold(&host.name)
         });
-        let unlisted = self.snapshot.agent.outsiders().map(|(host, _)| host.clone());
+        let unlisted = self.snapshot.agent.unlisted_hosts().map(|(host, _)| host.clone());
         let unlisted = unlisted.filter(|host| !self.is_named_by_hold(host)).collect();
         let conditions = [
             about_hosts(listed, |hosts| Condition::ConfigMismatch {
@@ -31,7 +31,7 @@ impl Detector<'_> {
     pub(super) fn pending_config(&self) -> Vec<Condition> {
         let agent = self.snapshot.agent;
         let behind = agent.staged().map(|(_, hosts)| Vec::from_iter(hosts)).unwrap_or_default();
-        let (active, staged) = (agent.definition(), agent.staged().map(|(id, _)| id));
+        let (active, staged) = (agent.config(), agent.staged().map(|(id, _)| id));
         let is_unknown = |id| id != active && Some(id) != staged;
         let ahead = self.peer_names(|host| host.alive && host.report.staged.is_some_and(is_unknown));
         let conditions = [
@@ -42,15 +42,15 @@ impl Detector<'_> {
     }
 
     pub(super) fn has_other_config(&self, host: &HostStatus) -> bool {
-        host.report.definition != self.snapshot.agent.definition()
+        host.report.config != self.snapshot.agent.config()
     }
 
     /// Returns the config keys in which any of these hosts differs from this one.
     pub(super) fn differing_keys(&self, hosts: &[String]) -> Vec<String> {
         let agent = self.snapshot.agent;
-        let keys = hosts
-            .iter()
-            .flat_map(|host| differing(&agent.definitions.named().keys, &agent.more_of(host).keys));
+        let keys = hosts.iter().flat_map(|host| {
+            differing_keys(&agent.configs.active_with_digests().keys, &agent.report_extension_for(host).keys)
+        });
         keys.collect::<BTreeSet<&str>>().into_iter().map(String::from).collect()
     }
 }

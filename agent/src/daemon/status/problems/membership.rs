@@ -15,18 +15,18 @@ impl Detector<'_> {
     pub(super) fn hold(&self) -> Option<Condition> {
         let reason = self.core.hold.clone()?;
         let (now, path) = (self.snapshot.now, self.snapshot.path);
-        let last_frame = self.snapshot.transports.frame_watch.heard();
+        let last_frame = self.snapshot.transports.frame_watch.last_frame_time();
         let context = HoldContext {
             interface: Some(path.name.clone()),
             no_carrier: !path.carrier,
             silent_s: last_frame.map(|at| (now.since(at).as_millis() as u64).div_ceil(1000)),
             differing_keys: match &reason {
-                HoldReason::Definition { hosts } => self.differing_keys(hosts),
+                HoldReason::Config { hosts } => self.differing_keys(hosts),
                 _ => Vec::new(),
             },
             partitioned: self.is_partitioned(),
         };
-        let outage = !self.core.hosts.iter().any(|host| host.alive && host.report.state.serves());
+        let outage = !self.core.hosts.iter().any(|host| host.alive && host.report.state.is_serving());
         Some(Condition::Held { reason, context, outage })
     }
 
@@ -51,8 +51,8 @@ impl Detector<'_> {
             self.core.hold.is_none() && self.has_dropped_out(host) && !self.is_silent(host)
         };
         // If a peer's last reply is older than this, the peer is not receiving at all rather than slow.
-        let limit_ms = self.snapshot.context.definition.timing.lease.as_millis() as u64 * 3;
-        let delay_ms = |host: &HostStatus| host.answered_ms.filter(|ms| (SLOW_MS..limit_ms).contains(ms));
+        let limit_ms = self.snapshot.context.config.timing.lease.as_millis() as u64 * 3;
+        let delay_ms = |host: &HostStatus| host.ack_delay_ms.filter(|ms| (SLOW_MS..limit_ms).contains(ms));
         let impaired = self.peers().filter(|host| is_impaired(host));
         let delays_ms: Vec<_> =
             impaired.filter_map(|host| Some((host.name.clone(), delay_ms(host)?))).collect();
@@ -104,8 +104,8 @@ impl Detector<'_> {
     /// Returns whether this host is able to assess its peers. Without a working link, they all appear to be down.
     fn can_receive(&self) -> bool {
         match self.core.hold {
-            Some(HoldReason::NoLink | HoldReason::Deaf) => false,
-            Some(HoldReason::Aside) => {
+            Some(HoldReason::NoLink | HoldReason::Isolated) => false,
+            Some(HoldReason::HeldDown) => {
                 self.peers().any(|host| host.heard_ms.is_some() && !self.is_silent(host))
             }
             _ => true,

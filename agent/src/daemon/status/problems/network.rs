@@ -12,11 +12,12 @@ const MISSED_FRAMES: u32 = 100;
 impl Detector<'_> {
     pub(super) fn link_faults(&self) -> Vec<Condition> {
         let Snapshot { now, agent, context, .. } = *self.snapshot;
-        let small_mtu = agent.exchange.narrow(now).map(String::from).collect();
-        let limit = context.definition.timing.heartbeat * MISSED_FRAMES;
+        let small_mtu = agent.exchange.small_mtu_hosts(now).map(String::from).collect();
+        let limit = context.config.timing.heartbeat * MISSED_FRAMES;
         let can_tell = self.is_serving() && now.since(agent.started) > limit;
-        let sends_no_frames =
-            |host: &HostStatus| agent.exchange.frame_heard(&host.name).is_none_or(|at| now.since(at) > limit);
+        let sends_no_frames = |host: &HostStatus| {
+            agent.exchange.last_frame_from(&host.name).is_none_or(|at| now.since(at) > limit)
+        };
         let elsewhere = self.peer_names(|host| can_tell && host.alive && sends_no_frames(host));
         let interface = context.host.interface.clone();
         let conditions = [
@@ -28,13 +29,16 @@ impl Detector<'_> {
 
     pub(super) fn rejected_messages(&self) -> Vec<Condition> {
         let Snapshot { agent, transports, .. } = *self.snapshot;
-        let [forged, replayed, unknown, undecodable] = transports.refusals.of_late();
+        let [forged, replayed, unknown, undecodable] = transports.refusals.recent();
         let mut conditions = Vec::new();
         // Hosts that are missing from the configuration also send from unknown addresses, but they are reported
         // separately.
-        if replayed > 0 || unknown > 0 && agent.outsiders().next().is_none() {
-            let last_sender =
-                transports.socket.stranger().filter(|_| unknown > 0).map(|address| address.to_string());
+        if replayed > 0 || unknown > 0 && agent.unlisted_hosts().next().is_none() {
+            let last_sender = transports
+                .socket
+                .last_unknown_sender()
+                .filter(|_| unknown > 0)
+                .map(|address| address.to_string());
             conditions.push(Condition::RejectedDatagrams { forged, replayed, unknown, last_sender });
         }
         if undecodable > 0 {

@@ -25,7 +25,8 @@ impl Detector<'_> {
             reasons().all(|reason| reason.is_some())
                 && !reasons().all(|reason| reason == Some(&Ineligible::Off))
         };
-        let services = core.services.iter().filter(|_| core.agreed && core.state.serves()).map(|s| &s.name);
+        let services =
+            core.services.iter().filter(|_| core.agreed && core.state.is_serving()).map(|s| &s.name);
         services
             .filter(is_unserved)
             .map(|service| Condition::ServiceUnserved { service: service.clone() })
@@ -45,7 +46,7 @@ impl Detector<'_> {
     pub(super) fn unhealthy_services(&self) -> Vec<Condition> {
         let mut conditions = Vec::new();
         for host in self.alive() {
-            for (service, reported) in &host.report.ill {
+            for (service, reported) in &host.report.health_failures {
                 if Unhealthy::decode(reported).is_fault()
                     && let Some(failover) = self.failover(host, service)
                 {
@@ -62,8 +63,9 @@ impl Detector<'_> {
 
     pub(super) fn unhealthy_real_servers(&self) -> Vec<Condition> {
         let mut conditions = Vec::new();
-        for service in self.snapshot.context.definition.services.iter().filter(|s| s.backends.is_some()) {
-            for server in self.snapshot.real_servers.of(&service.name).listed.iter().filter(|s| s.weight > 0)
+        for service in self.snapshot.context.config.services.iter().filter(|s| s.backends.is_some()) {
+            for server in
+                self.snapshot.real_servers.for_service(&service.name).listed.iter().filter(|s| s.weight > 0)
             {
                 let Some(reason) = server.why.clone().filter(|why| Unhealthy::decode(why).is_fault()) else {
                     continue;
@@ -79,14 +81,14 @@ impl Detector<'_> {
     /// Returns what has happened to an unhealthy host's clients, or `None` if the host would not serve them anyway.
     fn failover(&self, host: &HostStatus, service: &str) -> Option<Failover> {
         let is_healthy_but_drained = |host: &HostStatus| {
-            host.report.drained.contains(service) && !host.report.ill.contains_key(service)
+            host.report.drained.contains(service) && !host.report.health_failures.contains_key(service)
         };
         let is_served = self.alive().any(|host| !host.ineligible.contains_key(service));
         match host.ineligible.get(service) {
             None if self.alive().any(is_healthy_but_drained) => Some(Failover::HealthyHostDrained),
             None => Some(Failover::NoHealthyHost),
-            Some(Ineligible::Ill) if is_served => Some(Failover::Moved),
-            Some(Ineligible::Ill) => Some(Failover::Unserved),
+            Some(Ineligible::Unhealthy) if is_served => Some(Failover::Moved),
+            Some(Ineligible::Unhealthy) => Some(Failover::Unserved),
             Some(_) => None,
         }
     }

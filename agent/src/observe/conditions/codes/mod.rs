@@ -59,7 +59,7 @@ impl Code {
     }
 
     /// Returns the first code that lists a warning key or `kind`, or `other` if none does.
-    pub fn of_kind(kind: &str) -> &'static Code {
+    pub fn from_kind(kind: &str) -> &'static Code {
         Code::all().find(|code| code.kinds.contains(&kind)).unwrap_or(&host::OTHER)
     }
 }

@@ -30,7 +30,7 @@ pub struct Options {
 }
 
 pub fn run(options: Options) -> ExitCode {
-    match play(options) {
+    match run_demo(options) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         Err(error) => {
@@ -41,7 +41,7 @@ pub fn run(options: Options) -> ExitCode {
 }
 
 /// Returns whether every check passed.
-fn play(options: Options) -> Result<bool> {
+fn run_demo(options: Options) -> Result<bool> {
     let Options { keep, json, remove } = options;
     if remove {
         onemac_test_env::remove(&format!("om-{LABEL}-"))?;
@@ -50,13 +50,13 @@ fn play(options: Options) -> Result<bool> {
     signals::clean_up_on_ctrl_c(&format!("om-{LABEL}-"))?;
     let output = output::Output::new(json);
     let _line = progress::show();
-    let (figures, lab) = script::play(&output)?;
+    let (figures, lab) = script::run(&output)?;
     if json {
         say!("{}", serde_json::to_string_pretty(&figures)?);
     }
-    let kept = output.verdict(&figures.promises);
+    let kept = output.print_checks(&figures.promises);
     if keep {
-        output.around(&lab)?;
+        output.print_hints(&lab)?;
         lab.keep()?;
     }
     Ok(kept)

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 /// The result of checking one invariant.
 #[derive(Clone, Debug, Serialize)]
-pub struct Promise {
+pub struct InvariantCheck {
     pub promise: String,
     pub kept: bool,
     pub seen: String,
@@ -55,16 +55,16 @@ impl Output {
     }
 
     /// Prints a label and a right-aligned value.
-    pub fn figure(&self, what: &str, value: &str) {
+    pub fn print_value(&self, what: &str, value: &str) {
         self.line(&format!("  {what:<66}{value:>14}"));
     }
 
     pub fn time(&self, what: &str, took: Duration) {
-        self.figure(what, &format!("{:.2} s", took.as_secs_f64()));
+        self.print_value(what, &format!("{:.2} s", took.as_secs_f64()));
     }
 
     /// Prints each host's number of slices and clients.
-    pub fn shares(&self, lab: &Lab, slices: &[(String, u64)], udp: &Log, tcp: &Log) {
+    pub fn print_shares(&self, lab: &Lab, slices: &[(String, u64)], udp: &Log, tcp: &Log) {
         self.line(&self.paint(DIM, "  host   slices   UDP v4   UDP v6   TCP v4   TCP v6   clients"));
         let (udp, tcp) = (udp.shares(), tcp.shares());
         let clients: usize = udp.values().map(|(v4, v6)| v4 + v6).sum();
@@ -84,7 +84,7 @@ impl Output {
     }
 
     /// Prints the result of each check, and returns whether all of them passed.
-    pub fn verdict(&self, promises: &[Promise]) -> bool {
+    pub fn print_checks(&self, promises: &[InvariantCheck]) -> bool {
         self.title("Checks");
         for promise in promises {
             let mark = if promise.kept { self.paint(GREEN, "ok    ") } else { self.paint(RED, "FAILED") };
@@ -94,7 +94,7 @@ impl Output {
     }
 
     /// Prints commands for exploring the lab that was left running.
-    pub fn around(&self, lab: &Lab) -> Result<()> {
+    pub fn print_hints(&self, lab: &Lab) -> Result<()> {
         let host = lab.host(1);
         let (h1, client) = (host.netns().name(), lab.clients().name());
         let onemac = onemac_test_env::binary()?;

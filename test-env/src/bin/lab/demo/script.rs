@@ -9,45 +9,45 @@ use onemac_test_env::{Lab, Plan, addr, owned_slices};
 use serde::Serialize;
 
 use super::LABEL;
-use super::output::{Output, Promise};
+use super::output::{InvariantCheck, Output};
 
 const HOSTS: u8 = 4;
 /// Number of clients per address family.
 const CLIENTS: u16 = 250;
 /// Interval between a client's queries while the host is powered off and on.
-const EVERY: Duration = Duration::from_millis(100);
+const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The host whose power is cut.
 const VICTIM: usize = 2;
 /// Longest failover time that passes the check. The median with these timings is far lower, but the limit has to allow
 /// for the worst case on a busy machine.
-const HEALING_LIMIT: Duration = Duration::from_secs(3);
+const FAILOVER_LIMIT: Duration = Duration::from_secs(3);
 
 /// All measurements.
 #[derive(Debug, Serialize)]
-pub struct Figures {
+pub struct Measurements {
     pub hosts: u8,
     pub clients: usize,
     pub start_s: f64,
     pub before: Round,
-    pub power_cut: Healing,
+    pub power_cut: FailoverStats,
     pub without: Round,
     pub return_s: f64,
     pub return_longest_silence_s: f64,
     pub after: Round,
-    pub promises: Vec<Promise>,
+    pub promises: Vec<InvariantCheck>,
 }
 
 /// Results of a round in which each client sends one query over UDP and one over TCP.
 #[derive(Debug, Serialize)]
 pub struct Round {
     pub slices: BTreeMap<String, u64>,
-    pub udp: Asked,
-    pub tcp: Asked,
+    pub udp: QueryStats,
+    pub tcp: QueryStats,
 }
 
 /// Query and reply counts for one protocol.
 #[derive(Debug, Serialize)]
-pub struct Asked {
+pub struct QueryStats {
     pub queries: usize,
     pub answered_once: usize,
     pub answered_twice: usize,
@@ -58,7 +58,7 @@ pub struct Asked {
 
 /// Results of the power cut.
 #[derive(Debug, Serialize)]
-pub struct Healing {
+pub struct FailoverStats {
     pub clients_hit: usize,
     pub last_client_served_again_s: Option<f64>,
     pub queries: usize,
@@ -66,7 +66,7 @@ pub struct Healing {
 }
 
 /// Runs all steps of the demo. The returned lab is still running.
-pub fn play(output: &Output) -> Result<(Figures, Lab)> {
+pub fn run(output: &Output) -> Result<(Measurements, Lab)> {
     let mut plan = Plan::hosts(HOSTS);
     plan.label = Some(LABEL.to_owned());
     let started = Instant::now();
@@ -93,48 +93,48 @@ pub fn play(output: &Output) -> Result<(Figures, Lab)> {
 
     let victim = lab.host(VICTIM);
     output.title(&format!(
-        "Cutting the power of {} while each client sends a query every {EVERY:?}",
+        "Cutting the power of {} while each client sends a query every {QUERY_INTERVAL:?}",
         victim.name()
     ));
-    let watch = prober.watch(EVERY)?;
-    std::thread::sleep(EVERY * 5);
+    let watch = prober.watch(QUERY_INTERVAL)?;
+    std::thread::sleep(QUERY_INTERVAL * 5);
     let cut = Instant::now();
     victim.power_off()?;
     lab.wait_settled()?;
     // Run a few more rounds after the cluster has converged, so that the log includes the recovery of the last client.
-    std::thread::sleep(EVERY * 10);
+    std::thread::sleep(QUERY_INTERVAL * 10);
     let log = watch.stop()?;
-    let power_cut = healing(output, &log, cut, &mut promises);
+    let power_cut = evaluate_failover(output, &log, cut, &mut promises);
     output.title(&format!("The other hosts have taken over the clients of {}", victim.name()));
     let without = round(output, &lab, &prober, "after the failover", usize::from(HOSTS) - 1, &mut promises)?;
 
     output.title(&format!("Turning {} back on", victim.name()));
-    let watch = prober.watch(EVERY)?;
-    std::thread::sleep(EVERY * 5);
+    let watch = prober.watch(QUERY_INTERVAL)?;
+    std::thread::sleep(QUERY_INTERVAL * 5);
     let (back, from) = (Instant::now(), Instant::now());
     victim.power_on()?;
     lab.wait_settled()?;
     let returned = back.elapsed();
-    std::thread::sleep(EVERY * 10);
+    std::thread::sleep(QUERY_INTERVAL * 10);
     let until = Instant::now();
     let log = watch.stop()?;
-    let silence = log.longest_silence(from, until).map(|(silence, _)| silence).unwrap_or_default();
+    let silence = log.longest_outage(from, until).map(|(silence, _)| silence).unwrap_or_default();
     output.time("Time to boot, rejoin and take its clients back", returned);
     output.time("Longest gap between replies for any client", silence);
-    promises.push(promise(
+    promises.push(invariant_check(
         "No duplicate replies during the recovery",
         log.duplicates().is_empty(),
-        &twice(&log),
+        &format_duplicates(&log),
     ));
     let after = round(output, &lab, &prober, "after the recovery", usize::from(HOSTS), &mut promises)?;
 
-    let sightings = switch.sightings(addr::CLUSTER_MAC)?;
-    promises.push(promise(
+    let sightings = switch.changes_for_mac(addr::CLUSTER_MAC)?;
+    promises.push(invariant_check(
         "The switch never learned the cluster MAC",
         sightings.is_empty(),
         &format!("seen {} times", sightings.len()),
     ));
-    let figures = Figures {
+    let figures = Measurements {
         hosts: HOSTS,
         clients: prober.clients().len(),
         start_s: start.as_secs_f64(),
@@ -155,22 +155,22 @@ fn round(
     prober: &Prober,
     when: &str,
     serving: usize,
-    promises: &mut Vec<Promise>,
+    promises: &mut Vec<InvariantCheck>,
 ) -> Result<Round> {
     let (udp, tcp) = (prober.udp()?, prober.tcp()?);
     let mut slices = Vec::new();
-    for host in lab.hosts().iter().filter(|host| host.agent_is_living()) {
+    for host in lab.hosts().iter().filter(|host| host.agent_is_running()) {
         slices.push((host.name(), owned_slices(&host.status()?)?));
     }
-    output.shares(lab, &slices, &udp, &tcp);
+    output.print_shares(lab, &slices, &udp, &tcp);
     let asked = udp.queries() + tcp.queries();
     let once = udp.answered_once() + tcp.answered_once();
-    promises.push(promise(
+    promises.push(invariant_check(
         &format!("Every query got exactly one reply {when}"),
         once == asked && udp.errors().is_empty() && tcp.errors().is_empty(),
         &format!("{once} of {asked}"),
     ));
-    for (client, who) in udp.losers().into_iter().take(5) {
+    for (client, who) in udp.clients_with_loss().into_iter().take(5) {
         output.note(&format!(
             "{client}: a UDP query was lost; the last reply came from {}",
             who.unwrap_or("no host")
@@ -182,32 +182,37 @@ fn round(
         output.note(error);
     }
     let servers = udp.shares().len();
-    promises.push(promise(
+    promises.push(invariant_check(
         &format!("Every running host served clients {when}"),
         servers == serving,
         &format!("{servers} of {serving}"),
     ));
-    Ok(Round { slices: slices.into_iter().collect(), udp: asked_of(&udp), tcp: asked_of(&tcp) })
+    Ok(Round { slices: slices.into_iter().collect(), udp: query_stats(&udp), tcp: query_stats(&tcp) })
 }
 
-fn healing(output: &Output, log: &Log, cut: Instant, promises: &mut Vec<Promise>) -> Healing {
-    let healed = log.healed(cut);
-    let hit = log.clients.iter().filter(|client| client.served_again(cut).is_some()).count();
-    output.figure("Clients that lost at least one query", &format!("{hit} of {}", log.clients.len()));
+fn evaluate_failover(
+    output: &Output,
+    log: &Log,
+    cut: Instant,
+    promises: &mut Vec<InvariantCheck>,
+) -> FailoverStats {
+    let healed = log.recovery_time(cut);
+    let hit = log.clients.iter().filter(|client| client.recovered_at(cut).is_some()).count();
+    output.print_value("Clients that lost at least one query", &format!("{hit} of {}", log.clients.len()));
     if let Some((time, _)) = healed {
         output.time("Failover time, until the last of them got replies again", time);
     }
-    promises.push(promise(
-        &format!("Failover finished within {} s", HEALING_LIMIT.as_secs()),
-        healed.is_some_and(|(time, _)| time <= HEALING_LIMIT),
+    promises.push(invariant_check(
+        &format!("Failover finished within {} s", FAILOVER_LIMIT.as_secs()),
+        healed.is_some_and(|(time, _)| time <= FAILOVER_LIMIT),
         &healed.map_or("not finished".to_owned(), |(time, _)| format!("{:.2} s", time.as_secs_f64())),
     ));
-    promises.push(promise(
+    promises.push(invariant_check(
         "No duplicate replies during the failover",
         log.duplicates().is_empty(),
-        &twice(log),
+        &format_duplicates(log),
     ));
-    Healing {
+    FailoverStats {
         clients_hit: hit,
         last_client_served_again_s: healed.map(|(time, _)| time.as_secs_f64()),
         queries: log.queries(),
@@ -215,13 +220,13 @@ fn healing(output: &Output, log: &Log, cut: Instant, promises: &mut Vec<Promise>
     }
 }
 
-fn twice(log: &Log) -> String {
+fn format_duplicates(log: &Log) -> String {
     format!("{} of {}", log.duplicates().len(), log.queries())
 }
 
-fn asked_of(log: &Log) -> Asked {
+fn query_stats(log: &Log) -> QueryStats {
     let shares = log.shares();
-    Asked {
+    QueryStats {
         queries: log.queries(),
         answered_once: log.answered_once(),
         answered_twice: log.duplicates().len(),
@@ -231,6 +236,6 @@ fn asked_of(log: &Log) -> Asked {
     }
 }
 
-fn promise(text: &str, kept: bool, seen: &str) -> Promise {
-    Promise { promise: text.to_owned(), kept, seen: seen.to_owned() }
+fn invariant_check(text: &str, kept: bool, seen: &str) -> InvariantCheck {
+    InvariantCheck { promise: text.to_owned(), kept, seen: seen.to_owned() }
 }

@@ -5,10 +5,10 @@ use ratatui::backend::TestBackend;
 use ratatui::termion::event::Key;
 use serde_json::{Value, json};
 
-use super::super::board::Choice;
+use super::super::board::KeyAction;
 use super::*;
 use crate::control::messages::{AdminCommand, CommandRequest};
-use crate::observe::events::{Events, Kind, News};
+use crate::observe::events::{Events, Kind, NewEvent};
 use crate::observe::traffic::Rates;
 use crate::util::error::Failure;
 
@@ -29,7 +29,7 @@ fn status(edit: impl FnOnce(&mut Value)) -> Status {
     serde_json::from_value(status).unwrap()
 }
 
-fn warned(status: &mut Value, what: &str, advice: &str) {
+fn set_warning(status: &mut Value, what: &str, advice: &str) {
     status["warnings"] = json!([{ "what": what, "do": advice }]);
 }
 
@@ -42,7 +42,7 @@ fn screen(board: &Board, width: u16, height: u16) -> Vec<String> {
 }
 
 /// Renders an 80x24 screen, asserts that it contains all of `words`, and returns it.
-fn shows(board: &Board, words: &[&str]) -> String {
+fn assert_shows(board: &Board, words: &[&str]) -> String {
     let text = screen(board, 80, 24).join("\n");
     for word in words {
         assert!(text.contains(word), "{word:?} is not on the screen:\n{text}");
@@ -53,7 +53,7 @@ fn shows(board: &Board, words: &[&str]) -> String {
 
 #[test]
 fn healthy_cluster() {
-    let text = shows(&Board::new(status(|_| {}), false), &["no warnings", "q quit"]);
+    let text = assert_shows(&Board::new(status(|_| {}), false), &["no warnings", "q quit"]);
     let lines: Vec<&str> = text.lines().take(8).collect();
     assert_eq!(
         lines,
@@ -78,11 +78,11 @@ fn one_host_is_down() {
             s["hosts"][1]["state"] = json!("gone");
             s["hosts"][1]["heard_ms"] = json!(12_000);
             s["hosts"][1]["slices"] = json!({});
-            warned(s, "host ns2 is down: no heartbeat for 12 s", "check that machine");
+            set_warning(s, "host ns2 is down: no heartbeat for 12 s", "check that machine");
         }),
         true,
     );
-    shows(
+    assert_shows(
         &board,
         &["  ns2   down           1      12 s     0.0 %", "! host ns2 is down", "-> check that machine"],
     );
@@ -100,7 +100,7 @@ fn one_host_is_draining() {
         }),
         false,
     );
-    shows(
+    assert_shows(
         &board,
         &[
             "ns3   draining",
@@ -122,11 +122,11 @@ fn warnings_and_disagreement_are_shown() {
         let board = Board::new(
             status(|s| {
                 s["view"]["agreed"] = json!(agreed);
-                warned(s, what, "look there");
+                set_warning(s, what, "look there");
             }),
             false,
         );
-        let text = shows(&board, &[what.split(":").next().unwrap_or(what), "look there"]);
+        let text = assert_shows(&board, &[what.split(":").next().unwrap_or(what), "look there"]);
         assert_eq!(text.contains("NOT agreed"), !agreed, "{text}");
     }
 }
@@ -135,10 +135,10 @@ fn warnings_and_disagreement_are_shown() {
 fn stale_status_is_kept_and_marked() {
     let mut board = Board::new(status(|_| {}), false);
     board.update(Err(Failure::NoAgent("no agent".into())), None);
-    shows(&board, &["NOT RESPONDING", "no agent", "ns3   serving"]);
+    assert_shows(&board, &["NOT RESPONDING", "no agent", "ns3   serving"]);
     let rates = Rates { received: 1200.0, accepted: Some(300.0), sent: 70.4, dropped: Some(800.0) };
     board.update(Ok(status(|s| s["device"] = json!("eth0"))), Some(rates));
-    let text = shows(&board, &["eth0: 1200 packets/s in, 300 accepted, 70 out, 800 dropped by XDP"]);
+    let text = assert_shows(&board, &["eth0: 1200 packets/s in, 300 accepted, 70 out, 800 dropped by XDP"]);
     assert!(!text.contains("NOT RESPONDING"));
 }
 
@@ -154,10 +154,10 @@ fn selected_host_stays_visible() {
         s["hosts"] = (1..=64).map(host).collect();
     };
     let mut board = Board::new(status(many), false);
-    board.press(Key::End);
-    shows(&board, &["> ns64"]);
-    board.press(Key::Home);
-    shows(&board, &["> ns1 "]);
+    board.handle_key(Key::End);
+    assert_shows(&board, &["> ns64"]);
+    board.handle_key(Key::Home);
+    assert_shows(&board, &["> ns1 "]);
     for (width, height) in [(1, 1), (40, 8), (41, 9), (300, 100), (39, 8), (80, 7)] {
         screen(&board, width, height);
     }
@@ -168,42 +168,42 @@ fn wide_terminal_shows_events() {
     let mut board = Board::new(status(|_| {}), false);
     let log = Events::new("ns-ams", "ns1");
     for n in 0..200 {
-        log.keep(News::warning(Kind::Warning, format!("fault {n}")));
+        log.record(NewEvent::warning(Kind::Warning, format!("fault {n}")));
     }
-    board.tell(log.after(0));
+    board.push_events(log.after(0));
     let wide = screen(&board, 140, 24).join("\n");
     assert!(wide.contains("! ns1: fault 199") && wide.contains("no warnings"), "{wide}");
-    assert!(!shows(&board, &[]).contains("fault"));
+    assert!(!assert_shows(&board, &[]).contains("fault"));
 }
 
 #[test]
 fn commands_need_confirmation() {
     let mut board = Board::new(status(|_| {}), false);
-    board.press(Key::Down);
-    assert_eq!(board.press(Key::Char('d')), None);
-    shows(&board, &["y/n Drain ns2?"]);
-    assert_eq!(board.press(Key::Char('n')), None);
-    shows(&board, &["q quit"]);
-    board.press(Key::Char('d'));
+    board.handle_key(Key::Down);
+    assert_eq!(board.handle_key(Key::Char('d')), None);
+    assert_shows(&board, &["y/n Drain ns2?"]);
+    assert_eq!(board.handle_key(Key::Char('n')), None);
+    assert_shows(&board, &["q quit"]);
+    board.handle_key(Key::Char('d'));
     let drain = CommandRequest { host: Some("ns2".into()), command: AdminCommand::Drain { service: None } };
-    assert_eq!(board.press(Key::Char('y')), Some(Choice::Carry(drain)));
-    board.say("ns2 is drained".into());
-    shows(&board, &["ns2 is drained"]);
+    assert_eq!(board.handle_key(Key::Char('y')), Some(KeyAction::Execute(drain)));
+    board.set_message("ns2 is drained".into());
+    assert_shows(&board, &["ns2 is drained"]);
 
     for key in ['w', '3', '0', 'x', '7'] {
-        assert_eq!(board.press(Key::Char(key)), None);
+        assert_eq!(board.handle_key(Key::Char(key)), None);
     }
-    board.press(Key::Backspace);
-    shows(&board, &["New weight of ns2, 0 to 100: 30_"]);
-    board.press(Key::Char('\n'));
-    shows(&board, &["y/n Set the weight of ns2 to 30?"]);
+    board.handle_key(Key::Backspace);
+    assert_shows(&board, &["New weight of ns2, 0 to 100: 30_"]);
+    board.handle_key(Key::Char('\n'));
+    assert_shows(&board, &["y/n Set the weight of ns2 to 30?"]);
     let weight = CommandRequest { host: Some("ns2".into()), command: AdminCommand::Weight { weight: 30 } };
-    assert_eq!(board.press(Key::Char('y')), Some(Choice::Carry(weight)));
+    assert_eq!(board.handle_key(Key::Char('y')), Some(KeyAction::Execute(weight)));
 
     for key in ['w', '9', '0', '0'] {
-        board.press(Key::Char(key));
+        board.handle_key(Key::Char(key));
     }
-    assert_eq!(board.press(Key::Char('\n')), None);
-    shows(&board, &["not `900`"]);
-    assert_eq!(board.press(Key::Char('q')), Some(Choice::Quit));
+    assert_eq!(board.handle_key(Key::Char('\n')), None);
+    assert_shows(&board, &["not `900`"]);
+    assert_eq!(board.handle_key(Key::Char('q')), Some(KeyAction::Quit));
 }

@@ -1,0 +1,181 @@
+//! Runs a single attempt of a health check.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use onemac_config::{CheckKind, Protocol};
+
+use crate::bounded::{BoundedStream, Endpoints};
+use crate::clock::Deadline;
+use crate::exec::{self, CommandInput, Running};
+use crate::failure::Failure;
+use crate::feedback::percentage;
+use crate::{dns, http, smtp, tls, udp};
+
+/// The addresses and timeout of a check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target {
+    /// The addresses to check, which are all tried concurrently. A command only receives the first one.
+    pub addresses: Vec<IpAddr>,
+    /// Whether the addresses belong to another machine, such as a real server. If not, an attempt fails while they are
+    /// not on this host.
+    pub remote: bool,
+    /// The port to check. It is also passed to a command.
+    pub port: u16,
+    /// The service's protocols. A `dns` check sends a query over each of them, a `udp` check uses UDP, and all other
+    /// checks use TCP.
+    pub protocols: Vec<Protocol>,
+    /// Timeout for the whole attempt.
+    pub timeout: Duration,
+    /// The directory against which a relative `ca` path is resolved.
+    pub base: PathBuf,
+}
+
+impl Target {
+    /// Returns every combination of address and protocol that one attempt checks.
+    fn endpoints(&self, kind: &CheckKind) -> Vec<(SocketAddr, Protocol)> {
+        let protocols = match kind {
+            CheckKind::Exec { .. } => &[][..],
+            CheckKind::Dns { .. } => &self.protocols,
+            CheckKind::Udp { .. } => &[Protocol::Udp],
+            _ => &[Protocol::Tcp],
+        };
+        let at = |address: &IpAddr| SocketAddr::new(*address, self.port);
+        let addresses = self.addresses.iter();
+        addresses.flat_map(|address| protocols.iter().map(move |protocol| (at(address), *protocol))).collect()
+    }
+}
+
+/// Runs a check once.
+///
+/// # Errors
+/// Returns the [`Failure`] of the first endpoint in [`Target::addresses`] that failed.
+pub async fn check_once(check: &CheckKind, target: &Target) -> Result<(), Failure> {
+    Checker::new(check.clone(), target.clone()).check_once().await
+}
+
+/// A check that is run repeatedly, one attempt at a time.
+#[derive(Debug)]
+pub struct Checker {
+    kind: CheckKind,
+    target: Target,
+    /// A command that was killed but may not have exited yet.
+    lingering: Option<Running>,
+    percentage: Option<u8>,
+}
+
+impl Checker {
+    /// Creates a check that has not been run yet.
+    #[must_use]
+    pub fn new(kind: CheckKind, target: Target) -> Self {
+        Checker { kind, target, lingering: None, percentage: None }
+    }
+
+    /// Returns the maximum number of sockets that an attempt uses, or 0 for a command.
+    pub(crate) fn sockets(&self) -> usize {
+        self.target.endpoints(&self.kind).len()
+    }
+
+    /// Returns the load that a real server reported as a percentage at the start of its last response. If there were
+    /// several responses, the lowest value is used. Returns `None` if the response started with something else or the
+    /// attempt failed.
+    #[must_use]
+    pub fn percentage(&self) -> Option<u8> {
+        self.percentage
+    }
+
+    /// Runs one attempt within the timeout. Dropping the future kills any commands and closes any connections that it
+    /// has started.
+    ///
+    /// # Errors
+    /// Returns the [`Failure`] of the first endpoint in [`Target::addresses`] that failed.
+    pub async fn check_once(&mut self) -> Result<(), Failure> {
+        let clock = Deadline::start(self.target.timeout);
+        self.percentage = None;
+        if let CheckKind::Exec { command, user } = &self.kind {
+            let Target { addresses, port, .. } = &self.target;
+            let server = addresses.first();
+            let given = server.map_or(CommandInput::Nothing, |address| {
+                CommandInput::Server(SocketAddr::new(*address, *port))
+            });
+            let said = exec::run(command, user.as_deref(), given, clock, &mut self.lingering).await?;
+            self.percentage = percentage(&said);
+            return Ok(());
+        }
+        let places = self.target.endpoints(&self.kind);
+        if places.is_empty() {
+            return Err("there is no address to check".to_owned().into());
+        }
+        let this = &*self;
+        let attempts = places.into_iter().map(|(address, protocol)| async move {
+            let attempt = this.attempt(address, protocol, clock).await;
+            attempt.map_err(|why| Failure::at(address, protocol, why))
+        });
+        let (mut said, mut failures) = (Vec::new(), Vec::new());
+        for result in join_all(attempts).await {
+            match result {
+                Ok(percentage) => said.push(percentage),
+                Err(failure) => failures.push(failure),
+            }
+        }
+        let others = failures.len().saturating_sub(1);
+        match failures.into_iter().next() {
+            None => {
+                self.percentage = said.into_iter().flatten().min();
+                Ok(())
+            }
+            Some(first) => Err(first.with_others(others)),
+        }
+    }
+
+    async fn attempt(
+        &self,
+        to: SocketAddr,
+        protocol: Protocol,
+        clock: Deadline,
+    ) -> Result<Option<u8>, String> {
+        let base = &self.target.base;
+        let ends = if self.target.remote { Endpoints::remote(to) } else { Endpoints::local(to) };
+        match &self.kind {
+            CheckKind::Tcp => BoundedStream::connect(ends, clock).await.map(|_| None),
+            CheckKind::Tls { tls } => {
+                let stream = BoundedStream::connect(ends, clock).await?;
+                tls::handshake(stream, to.ip(), tls, base, None, clock)
+                    .await?
+                    .close(clock)
+                    .await
+                    .map(|()| None)
+            }
+            CheckKind::Http { tls, path, host, status, header, body, digest } => {
+                let stream = BoundedStream::connect(ends, clock).await?;
+                let host = http::host(host.as_deref(), to, tls.is_some());
+                let (header, body, digest) = (header.as_ref(), body.as_deref(), digest.as_deref());
+                let wanted = http::Expected { status, header, body, digest };
+                let Some(tls) = tls else {
+                    return http::send_request(stream, path, &host, wanted, clock).await;
+                };
+                let stream = tls::handshake(stream, to.ip(), tls, base, Some(tls::HTTP_1_1), clock).await?;
+                http::send_request(stream, path, &host, wanted, clock).await
+            }
+            CheckKind::Dns { query, record, rcode, answer } => {
+                let question = dns::DnsQuery::new(query, *record)?;
+                let wanted = dns::Expected { rcode: *rcode, answer: answer.as_deref() };
+                let asked = match protocol {
+                    Protocol::Udp => dns::query_udp(ends, &question, wanted, clock).await,
+                    Protocol::Tcp => dns::query_tcp(ends, &question, wanted, clock).await,
+                };
+                asked.map(|()| None)
+            }
+            CheckKind::Udp { send, reply } => {
+                udp::probe(ends, send, reply.as_ref(), clock).await.map(|()| None)
+            }
+            CheckKind::Smtp { host } => {
+                let stream = BoundedStream::connect(ends, clock).await?;
+                smtp::greet(stream, host.as_deref(), clock).await.map(|()| None)
+            }
+            CheckKind::Exec { .. } => Ok(None),
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! Derives operator events from the changes between a peer's consecutive reports.
+
+use alloc::vec::Vec;
+
+use super::Event;
+use crate::report::{HostState, Report};
+
+/// Returns the events that occurred between two reports from the same host.
+pub(super) fn events_between(before: &Report, now: &Report) -> Vec<Event> {
+    let host = || Some(now.host.clone());
+    let mut events = Vec::new();
+    match (before.state, now.state) {
+        (a, b) if a == b => {}
+        (_, HostState::Leaving) => events.push(Event::Leaving { host: host() }),
+        (_, HostState::Left) => events.push(Event::Left { host: host() }),
+        (HostState::Leaving, HostState::Serving | HostState::Draining) => {
+            events.push(Event::LeaveCancelled { host: host() });
+        }
+        _ => {}
+    }
+    // Weights can also change because of a new config or a restart, neither of which is an operator command.
+    let same_run = before.config == now.config && before.stamp.incarnation == now.stamp.incarnation;
+    if same_run && (before.weight, &before.drained) != (now.weight, &now.drained) {
+        let drained = now.drained.iter().cloned().collect();
+        events.push(Event::AdminChange { host: host(), weight: now.weight, drained });
+    }
+    // A new reason for an ongoing failure does not produce an event.
+    let fell =
+        now.health_failures.iter().filter(|(service, _)| !before.health_failures.contains_key(*service));
+    let rose = before.health_failures.keys().filter(|service| !now.health_failures.contains_key(*service));
+    let changes = fell.map(|(service, why)| (service, Some(why.clone()))).chain(rose.map(|s| (s, None)));
+    events.extend(changes.map(|(service, ill)| Event::Health {
+        host: host(),
+        service: service.clone(),
+        health_failure: ill,
+    }));
+    events
+}

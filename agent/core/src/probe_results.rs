@@ -1,0 +1,57 @@
+//! Results of the probes that a host sends on the service network, acting as a client. They are shared with the other
+//! hosts.
+
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use serde::{Deserialize, Serialize};
+
+use crate::delivery::PerVersion;
+
+/// The probe results of one host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProbeResults {
+    /// A foreign host that replies to probes for a VIP, if one was detected.
+    #[serde(rename = "stranger")]
+    pub foreign_host: Option<ForeignHost>,
+    /// Hosts whose ARP or neighbour discovery replies do not reach this host. The flag is true for each IP version with
+    /// no replies.
+    #[serde(rename = "mute")]
+    pub cannot_send: BTreeMap<String, PerVersion<bool>>,
+    /// Whether each next hop on the service network replies to this host, keyed by address. Includes only next hops
+    /// that have replied at least once.
+    pub routers: BTreeMap<String, bool>,
+    /// Faults on this host that affect clients. They are shown to operators on every host.
+    pub faults: Vec<Fault>,
+}
+
+/// A machine outside the cluster that replies to probes for a VIP.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForeignHost {
+    /// The affected VIP.
+    pub address: String,
+    /// The machine's MAC address.
+    pub mac: [u8; 6],
+}
+
+/// A human-readable description of a fault and how to fix it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Fault {
+    /// Description of the fault.
+    pub what: String,
+    /// Suggested fix.
+    pub advice: String,
+}
+
+impl ProbeResults {
+    /// Returns an empty set of results.
+    pub const fn empty() -> Self {
+        ProbeResults {
+            foreign_host: None,
+            cannot_send: BTreeMap::new(),
+            routers: BTreeMap::new(),
+            faults: Vec::new(),
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! Tracks the active config, the staged config that is waiting for other hosts, and the hosts that a change has
+//! removed.
+
+mod admission;
+mod applied;
+mod changes;
+mod history;
+mod id_scheme;
+mod keys;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use onemac_config::{ClusterConfig, Host, Partition};
+use onemac_core::generation::Generation;
+use onemac_core::node::{Input, Node, Staged, StartParams};
+use onemac_core::time::Time;
+use onemac_core::view::ConfigId;
+
+pub use self::admission::needs_restart;
+pub use self::applied::Applied;
+pub use self::changes::describe;
+pub use self::history::History;
+pub use self::id_scheme::HashedConfig;
+use self::id_scheme::IdScheme;
+pub use self::keys::differing_keys;
+use crate::core_config;
+use crate::refusal::Refusal;
+
+/// Prefix of the hint at the end of a reload reply, which is followed by the hosts that do not have the new file.
+/// `onemac apply` omits the hint.
+pub const RUN_RELOAD: &str = ". Run `onemac reload` on ";
+
+/// Peer names, keyed by gossip address.
+pub type Peers = BTreeMap<SocketAddr, String>;
+
+/// State saved by the previous agent during this boot.
+#[derive(Clone, Debug, Default)]
+pub struct SavedState {
+    /// The ID under which its config was active.
+    pub name: Option<ConfigId>,
+    /// Hosts that were removed from the active config but are still running.
+    pub leaving: Peers,
+    /// The most recently applied config.
+    pub applied: Applied,
+    /// The generation of the config, or `None` if it cannot be stored. Unlike the other fields, it survives a reboot.
+    pub history: Option<History>,
+}
+
+/// The configs of one agent.
+#[derive(Debug)]
+pub struct Configs {
+    /// This host's config entry, or its last entry if it has been removed.
+    pub me: Host,
+    /// Current name of the service interface, which may have been renamed.
+    pub interface: String,
+    /// Name of the config file, for use in messages.
+    file: String,
+    hash_key: [u8; 32],
+    active: HashedConfig,
+    staged: Option<HashedConfig>,
+    naming: IdScheme,
+    pub(crate) saved: SavedState,
+}
+
+impl Configs {
+    /// Creates the config state for an agent that starts as host `me`.
+    pub fn new(
+        active: HashedConfig,
+        hash_key: [u8; 32],
+        me: Host,
+        file: String,
+        mut saved: SavedState,
+    ) -> Self {
+        saved.history = saved.history.map(|history| history.resume_with(&active));
+        let (interface, naming) = (me.interface.clone(), IdScheme::resume(saved.name, &active));
+        let mut configs = Configs { me, interface, file, hash_key, active, staged: None, naming, saved };
+        configs.prune_configured_hosts();
+        configs
+    }
+
+    /// Returns the active config.
+    pub fn active(&self) -> &ClusterConfig {
+        &self.active.config
+    }
+
+    /// Returns the active config with its digests.
+    pub fn active_with_digests(&self) -> &HashedConfig {
+        &self.active
+    }
+
+    /// Returns the state to save for the next agent.
+    pub fn saved_state(&self) -> &SavedState {
+        &self.saved
+    }
+
+    /// Returns the generation of the active config, if it is known and generations are to be compared.
+    ///
+    /// They are not compared when a quorum is required. The larger group must then win, because a smaller one could not
+    /// serve.
+    pub fn generation(&self) -> Option<Generation> {
+        let history = self.saved.history.filter(|_| self.active().partition == Partition::Serve);
+        history.map(|history| history.generation)
+    }
+
+    /// Adopts the highest generation among the hosts with the same config. Returns whether ours changed.
+    pub(crate) fn adopt_generation(&mut self, node: &Node) -> bool {
+        self.saved.history.as_mut().is_some_and(|history| history.adopt(node))
+    }
+
+    /// Returns the core's startup parameters, with the fields that come from the config filled in.
+    pub fn start_params(&self) -> StartParams {
+        let config = self.active();
+        StartParams {
+            host: self.me.name.clone(),
+            cluster: core_config::cluster(config, self.naming.config_id(&self.active)),
+            timing: core_config::timing(config),
+            partition: core_config::partition(config),
+            follow: core_config::connection_tracking(config),
+            ..StartParams::default()
+        }
+    }
+
+    /// Returns the hosts that exchange datagrams with this one: those in the active config and those that are leaving.
+    pub fn peers(&self) -> Peers {
+        let others = self.active().hosts.iter().filter(|host| host.name != self.me.name);
+        others.map(|host| (host.gossip, host.name.clone())).chain(self.saved.leaving.clone()).collect()
+    }
+
+    /// Returns whether a host is in the active or staged config, or was removed but is still running.
+    pub fn is_known_host(&self, host: &str) -> bool {
+        let mut named = [&self.active].into_iter().chain(&self.staged);
+        named.any(|named| named.hosts.contains(host)) || self.saved.leaving.values().any(|name| name == host)
+    }
+
+    /// Returns an error message if the active config no longer lists this host.
+    pub fn ensure_member(&self) -> Result<(), String> {
+        let me = &self.me.name;
+        match self.active().host(me) {
+            Some(_) => Ok(()),
+            None => Err(format!(
+                "{me} was removed from the configuration, and its agent will exit once its connections have closed; to \
+                 keep {me}, add it back to the config file, run `onemac reload` on every host, then run `onemac resume` \
+                 here"
+            )),
+        }
+    }
+
+    /// Rejects a config that a running agent cannot load. Unless `meant` is set, it also rejects one that would leave
+    /// clients without a host.
+    pub fn admit(&self, node: &Node, new: &ClusterConfig, meant: bool) -> Result<(), Refusal> {
+        let (in_force, me) = (self.active(), self.me.name.as_str());
+        let in_file = |why| format!("{}: {why}", self.file);
+        let by_ours =
+            |host: &str| node.live_report(host).is_some_and(|report| report.config == node.config());
+        admission::ensure_reloadable(in_force, new, (me, &self.interface), by_ours)
+            .map_err(in_file)
+            .map_err(Refusal::Usage)?;
+        if meant {
+            return Ok(());
+        }
+        let runs = |host: &str| host == me || node.is_host_running(host);
+        // A host that is leaving because it was removed stays if the new config lists it again.
+        let was_taken_out = |host: &str| in_force.host(host).is_none() && node.is_peer_alive(host);
+        admission::ensure_served(in_force, new, |host| runs(host) || was_taken_out(host))
+            .and_then(|()| admission::ensure_majority(in_force, new, runs))
+            .map_err(|why| Refusal::Failed(in_file(why)))
+    }
+
+    /// Validates the text from `onemac apply` and stores it for the hosts that are offline. `is_own` is true if it came
+    /// from the local operator.
+    pub(crate) fn admit_text(
+        &mut self,
+        node: &Node,
+        text: &str,
+        meant: bool,
+        is_own: bool,
+    ) -> Result<(), String> {
+        let new = onemac_config::parse(&self.file, text).map_err(|problems| problems.to_string())?;
+        if !is_own {
+            self.admit_from_peer(&new)?;
+        }
+        self.admit(node, &new, meant).map_err(|why| why.to_string())?;
+        let new = HashedConfig::new(new, &self.hash_key);
+        self.saved.applied.replace(node, &self.me.name, &self.active, (text, &new));
+        Ok(())
+    }
+
+    /// Rejects a config that another host must not impose on this one, whether through `onemac apply` or its rollback.
+    pub fn admit_from_peer(&self, new: &ClusterConfig) -> Result<(), String> {
+        if !self.me.accept_apply {
+            return Err(format!(
+                "{} has `accept_apply: false`, so it accepts no configuration from other hosts: copy the file to it and run `onemac \
+                 reload` there",
+                self.me.name
+            ));
+        }
+        admission::ensure_no_new_commands(self.active(), new)
+    }
+
+    /// Returns the hosts that have come back and need the applied config.
+    pub(crate) fn returned_hosts(&mut self, node: &Node) -> Vec<String> {
+        self.saved.applied.returned_hosts(node, &self.active)
+    }
+
+    /// Rejects a config file with which a new agent could not resume the incarnation.
+    pub(crate) fn ensure_active(&self, node: &Node, file: ClusterConfig) -> Result<(), Refusal> {
+        if self.naming.config_id(&HashedConfig::new(file, &self.hash_key)) == node.config() {
+            return Ok(());
+        }
+        Err(Refusal::Usage(format!(
+            "{} differs from the active configuration, and restarting with it would break connections; run `onemac \
+             reload` on every host first",
+            self.file
+        )))
+    }
+
+    /// Loads a config that has been validated.
+    pub(crate) fn load(&mut self, node: &Node, config: ClusterConfig) -> LoadOutcome {
+        let new = HashedConfig::new(config, &self.hash_key);
+        let is_own = new.full_id != self.active.full_id && new.common == self.active.common;
+        if is_own && self.naming.exclude_local_keys() {
+            let keys = differing_keys(&self.active.keys, &new.keys).join(", ");
+            (self.active, self.staged) = (new, None);
+            return LoadOutcome::LocalKeysOnly(keys);
+        }
+        let staged = self.for_core(&new);
+        let mut costs = changes::describe_broken_connections(
+            &core_config::connection_tracking(self.active()),
+            &staged.follow,
+            &staged.sources,
+        );
+        if new.config.host(&self.me.name).is_none() {
+            costs
+                .insert_str(0, &format!("; {} is no longer listed and will leave the cluster", self.me.name));
+        }
+        self.staged = (staged.cluster.config != node.config()).then_some(new);
+        LoadOutcome::Stage(Input::Stage(Box::new(staged)), costs)
+    }
+
+    /// Switches to the config ID that the other hosts use, if their configs differ only in host-local keys. Returns an
+    /// input for the core if the ID changes.
+    pub(crate) fn reconcile_id(&mut self, now: Time, node: &Node) -> Option<Input> {
+        if !self.naming.update(now, node, &self.active) {
+            return None;
+        }
+        let wanted = self.staged.as_ref().unwrap_or(&self.active);
+        let name = self.naming.config_id(wanted);
+        if name == node.staged().map_or(node.config(), |(id, _)| id) {
+            return None;
+        }
+        let input = Input::Stage(Box::new(self.for_core(wanted)));
+        self.staged = (name != node.config()).then(|| wanted.clone());
+        Some(input)
+    }
+
+    fn for_core(&self, new: &HashedConfig) -> Staged {
+        Staged {
+            cluster: core_config::cluster(&new.config, self.naming.config_id(new)),
+            follow: core_config::connection_tracking(&new.config),
+            sources: core_config::sources(self.active(), &new.config),
+        }
+    }
+
+    /// Activates the staged config after the core has done so.
+    pub(crate) fn activate_staged(&mut self, node: &Node) {
+        self.saved.leaving = self.peers();
+        if let Some(staged) = self.staged.take() {
+            self.saved.history.iter_mut().for_each(|history| history.advance(node, &staged));
+            self.active = staged;
+        }
+        if let Some(me) = self.active().host(&self.me.name) {
+            self.me = me.clone();
+        }
+        self.prune_configured_hosts();
+    }
+
+    /// Removes leaving hosts whose name or address appears in the config. A failed host may come back with a different
+    /// address.
+    fn prune_configured_hosts(&mut self) {
+        let hosts = &self.active.config.hosts;
+        self.saved
+            .leaving
+            .retain(|address, name| hosts.iter().all(|h| h.gossip != *address && h.name != *name));
+    }
+
+    /// Removes leaving hosts that are down, and returns whether there were any.
+    pub(crate) fn prune_down_hosts(&mut self, node: &Node) -> bool {
+        let before = self.saved.leaving.len();
+        self.saved.leaving.retain(|_, host| node.is_peer_alive(host));
+        self.saved.leaving.len() < before
+    }
+}
+
+/// The result of loading a config.
+pub(crate) enum LoadOutcome {
+    /// The config is already active, because it differs only in these host-local keys.
+    LocalKeysOnly(String),
+    /// The config must be staged by passing this input to the core. The text describes its impact.
+    Stage(Input, String),
+}

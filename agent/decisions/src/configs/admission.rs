@@ -1,0 +1,270 @@
+//! Validates the changes that a new config may make while the cluster is running.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use onemac_config::{CheckKind, ClusterConfig, Mode};
+
+use crate::core_config::{affinity, services};
+
+/// Returns an error if a service that is currently served would be left without a running host.
+pub fn ensure_served(
+    in_force: &ClusterConfig,
+    new: &ClusterConfig,
+    runs: impl Fn(&str) -> bool,
+) -> Result<(), String> {
+    let before = unserved(in_force, &runs);
+    let lost = unserved(new, &runs).into_iter().find(|(service, _)| !before.contains_key(service));
+    let Some((service, hosts)) = lost else { return Ok(()) };
+    Err(format!(
+        "no host would serve {service}: the new file assigns it to {}, where no agent is running; nothing was changed. \
+         Start one of those hosts first, or run `onemac reload --force` to accept the outage",
+        hosts.join(", ")
+    ))
+}
+
+/// Returns an error if the running hosts are at most half of the active config but a majority of the new one.
+///
+/// The other hosts may be running behind a network partition, where they would also have a majority. Two-host clusters
+/// are exempt, because one host of a pair can decide alone anyway.
+pub fn ensure_majority(
+    in_force: &ClusterConfig,
+    new: &ClusterConfig,
+    runs: impl Fn(&str) -> bool,
+) -> Result<(), String> {
+    let (before, after) = (hosts(in_force), hosts(new));
+    let running: Vec<&str> = before.iter().copied().filter(|host| runs(host)).collect();
+    if !makes_majority(&before, &after, &running) {
+        return Ok(());
+    }
+    Err(format!(
+        "of {} hosts, only {} can be reached, and the new file would give them a quorum. If the others are running behind \
+         a network partition, both sides would serve (split brain); nothing was changed. Restore connectivity first, or \
+         run `onemac reload --force` if the other hosts are switched off",
+        before.len(),
+        running.join(", ")
+    ))
+}
+
+fn hosts(config: &ClusterConfig) -> Vec<&str> {
+    config.hosts.iter().map(|host| host.name.as_str()).collect()
+}
+
+/// Returns whether the running hosts are a majority of `after` but not of `before`.
+fn makes_majority(before: &[&str], after: &[&str], running: &[&str]) -> bool {
+    let stay = running.iter().filter(|host| after.contains(host)).count();
+    before.len() > 2 && running.len() * 2 <= before.len() && stay * 2 > after.len()
+}
+
+/// Returns the services that have no running host, each with its configured hosts.
+fn unserved(config: &ClusterConfig, runs: impl Fn(&str) -> bool) -> BTreeMap<String, Vec<String>> {
+    let all = || config.hosts.iter().map(|host| host.name.clone()).collect();
+    let hosts = |name: String| {
+        let hosts: Vec<String> = match config.service(&name) {
+            Some(service) if service.mode == Mode::Off => return None,
+            Some(service) if !service.hosts.is_empty() => {
+                service.hosts.iter().map(|h| h.name.clone()).collect()
+            }
+            _ => all(),
+        };
+        (!hosts.iter().any(|host| runs(host))).then_some((name, hosts))
+    };
+    services(config).into_iter().filter_map(hosts).collect()
+}
+
+/// Returns an error if a config changes keys that cannot change while the cluster is running.
+///
+/// `device` is the current name of the service interface on host `me`, which the new file may have adopted. `runs`
+/// returns whether another host is running with the active config. Hosts that are not may come back with a different
+/// address.
+pub fn ensure_reloadable(
+    in_force: &ClusterConfig,
+    new: &ClusterConfig,
+    (me, device): (&str, &str),
+    runs: impl Fn(&str) -> bool,
+) -> Result<(), String> {
+    let mut before = in_force.clone();
+    for known in &mut before.hosts {
+        let successor = new.hosts.iter().find(|new| new.gossip == known.gossip && new.name != known.name);
+        if let Some(successor) = successor.filter(|_| runs(&known.name)) {
+            return Err(format!(
+                "{0} would take over the gossip address of {1}, breaking its connections; nothing was changed. First \
+                 remove {1} from the file, reload, and wait for its agent to exit",
+                successor.name, known.name
+            ));
+        }
+        match new.host(&known.name) {
+            Some(host) if known.name == me && host.interface == device => known.interface = device.into(),
+            Some(host) if known.name != me && !runs(&known.name) => known.gossip = host.gossip,
+            _ => {}
+        }
+    }
+    let keys = needs_restart(&before, new, me);
+    let moved = keys.first().filter(|_| keys.len() == 1).and_then(|key| key.strip_prefix("gossip of "));
+    Err(match moved.filter(|moved| *moved != me) {
+        _ if keys.is_empty() => return Ok(()),
+        Some(moved) => format!(
+            "{moved} is still running at its old gossip address and may have connections; nothing was changed. Run \
+             `systemctl stop onemac` there, then try again"
+        ),
+        // `auto` derives the MAC from the first VIP.
+        None if keys.iter().any(|key| key == "mac") => format!(
+            "the new file would change the cluster MAC, which is not possible while the cluster is running; nothing was \
+             changed. To keep the current one, set `mac: {}`. To change it, stop all agents and start them with the new \
+             file",
+            in_force.mac
+        ),
+        None => format!(
+            "{} cannot be changed by a reload; nothing was changed. Copy the file to every host, then run `systemctl \
+             restart onemac` on each in turn",
+            keys.join(", ")
+        ),
+    })
+}
+
+/// Returns the changed keys that require restarting all agents. The list is empty if a reload is enough.
+pub fn needs_restart(before: &ClusterConfig, after: &ClusterConfig, me: &str) -> Vec<String> {
+    let mut keys = Vec::new();
+    let mut differ = |key: &str, differs: bool| {
+        if differs {
+            keys.push(key.to_owned());
+        }
+    };
+    differ("cluster", before.cluster != after.cluster);
+    differ("secret_file", before.secret_file != after.secret_file);
+    differ("mac", before.mac != after.mac);
+    differ("link", before.link != after.link);
+    differ("slices", before.slices != after.slices);
+    differ("affinity", before.affinity != after.affinity);
+    for service in services(after).iter().filter(|name| services(before).contains(name)) {
+        // Hosts switch one at a time, so during the change a client would map to different slices on different hosts.
+        let differs = affinity(before, service) != affinity(after, service);
+        differ(&format!("affinity of {service}"), differs && before.affinity == after.affinity);
+    }
+    differ("router", before.router != after.router);
+    differ("xdp", before.xdp != after.xdp);
+    differ("partition", before.partition != after.partition);
+    differ("timing.heartbeat", before.timing.heartbeat != after.timing.heartbeat);
+    differ("timing.lease", before.timing.lease != after.timing.lease);
+    for host in &after.hosts {
+        if let Some(known) = before.host(&host.name) {
+            differ(&format!("gossip of {}", host.name), host.gossip != known.gossip);
+            differ(
+                &format!("interface of {}", host.name),
+                host.name == me && host.interface != known.interface,
+            );
+        }
+    }
+    keys
+}
+
+/// Rejects a config that would make this host run commands that are not in the active config. Otherwise, anyone with
+/// the secret on one host could run arbitrary commands on all of them.
+pub fn ensure_no_new_commands(ours: &ClusterConfig, theirs: &ClusterConfig) -> Result<(), String> {
+    let known = commands(ours);
+    match commands(theirs).into_iter().find(|command| !known.contains(command)) {
+        None => Ok(()),
+        Some(command) => Err(format!(
+            "the config has a new command, `{}`, or runs it with other privileges. For security, a host does not accept that from \
+             another host: copy the file to this host and run `onemac reload` here",
+            command.0.join(" ")
+        )),
+    }
+}
+
+/// How a command is run, which determines its privileges.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Role<'a> {
+    /// As a health check, run by the given user or by the default unprivileged user.
+    Check(Option<&'a String>),
+    /// As the `on_event` hook, run by the agent's own user.
+    Hook,
+}
+
+/// Returns all commands in a config.
+fn commands(config: &ClusterConfig) -> BTreeSet<(&[String], Role<'_>)> {
+    let checks = config.services.iter().flat_map(|service| {
+        let of_servers = service.backends.iter().flat_map(|backends| {
+            backends.check.iter().chain(backends.servers.iter().filter_map(|server| server.check.as_ref()))
+        });
+        service.check.iter().chain(of_servers)
+    });
+    let commands = checks.filter_map(|check| match &check.kind {
+        CheckKind::Exec { command, user, .. } => Some((command.as_slice(), Role::Check(user.as_ref()))),
+        _ => None,
+    });
+    commands
+        .chain([(config.on_event.as_slice(), Role::Hook)])
+        .filter(|(command, _)| !command.is_empty())
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejects_change_that_turns_minority_into_majority() {
+        let five = ["a", "b", "c", "d", "e"];
+        for (after, running, refused) in [
+            (&five[..3], &five[..2], true),
+            (&five[..2], &five[..2], true),
+            (&five[..4], &five[..2], false),
+            (&five[..3], &five[..3], false),
+            (&["a", "f"], &five, false),
+        ] {
+            assert_eq!(makes_majority(&five, after, running), refused, "{after:?} {running:?}");
+        }
+        assert!(!makes_majority(&["a", "b"], &["a"], &["a"]));
+    }
+
+    #[test]
+    fn service_is_unserved_without_running_hosts() {
+        let host = |n: u8| format!("{{ name: h{n}, gossip: '192.0.2.1{n}:7946', interface: eth0 }}");
+        let text = format!(
+            "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{}, {}]\n\
+             services: [{{ name: pin, ports: [82], hosts: [h2] }}, {{ name: off, ports: [83], mode: off }}]\n",
+            host(1),
+            host(2)
+        );
+        let config = onemac_config::parse("a.yaml", &text).unwrap();
+        let of = |running: &[&str]| {
+            unserved(&config, |host| running.contains(&host)).into_keys().collect::<Vec<_>>()
+        };
+        assert_eq!(of(&["h1", "h2"]), [""; 0]);
+        assert_eq!(of(&["h1"]), ["pin"]);
+        assert_eq!(of(&["h3"]), ["default", "pin"]);
+    }
+
+    #[test]
+    fn rejects_new_commands_in_config_from_peer() {
+        let parse = |more: &str| {
+            let text = format!(
+                "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\n\
+                 hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\n{more}"
+            );
+            onemac_config::parse("a.yaml", &text).unwrap()
+        };
+        let (none, page) = (parse(""), parse("on_event: [/usr/bin/page, me]\n"));
+        let check =
+            parse("services: [{ name: vpn, ports: [9], check: { type: exec, command: [/bin/true] } }]\n");
+        let of_a_server = parse(
+            "services: [{ name: web, ports: [80], backends: { method: nat, servers: \
+             [{ address: 10.0.0.1, check: { type: exec, command: [/bin/true] } }] } }]\n",
+        );
+        let as_root = parse(
+            "services: [{ name: vpn, ports: [9], check: { type: exec, command: [/bin/true], user: root } }]\n",
+        );
+        for (ours, theirs, taken) in [
+            (&check, &as_root, false),
+            (&check, &parse("on_event: [/bin/true]\n"), false),
+            (&none, &of_a_server, false),
+            (&none, &none, true),
+            (&page, &none, true),
+            (&page, &page, true),
+            (&none, &page, false),
+            (&page, &check, false),
+        ] {
+            assert_eq!(ensure_no_new_commands(ours, theirs).is_ok(), taken);
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Finds the keys in which two configs differ. Hosts exchange a short digest of each top-level key, so that an operator
+//! can see where a mismatched config differs.
+
+/// The keys, in the order of their digests. This order is part of the protocol, so new keys must be appended.
+const KEYS: [&str; 17] = [
+    "cluster",
+    "secret_file",
+    "vips",
+    "mac",
+    "link",
+    "slices",
+    "affinity",
+    "partition",
+    "timing",
+    "hosts",
+    "metrics",
+    "sync",
+    "ipvs_timeouts",
+    "xdp",
+    "on_event",
+    "services",
+    "router",
+];
+/// Host-local keys. Hosts whose configs differ only in these keys can serve together.
+const LOCAL_KEYS: [&str; 2] = ["metrics", "on_event"];
+
+/// Returns the digest of each key in a serialised config, or 0 for a missing key. Digests are only comparable between
+/// hosts with the same secret and seed.
+pub fn digests(text: &str, hash_key: &[u8; 32]) -> Vec<u32> {
+    let section = |key: &str| {
+        let begin = text
+            .match_indices(key)
+            .map(|(at, _)| at)
+            .find(|&at| (at == 0 || text[..at].ends_with('\n')) && text[at + key.len()..].starts_with(':'))?;
+        let rest = &text[begin..];
+        let end = rest.match_indices('\n').map(|(at, _)| at + 1).find(|&at| !rest[at..].starts_with(' '));
+        Some(&rest[..end.unwrap_or(rest.len())])
+    };
+    let digest = |text: &str| {
+        let digest = blake3::keyed_hash(hash_key, text.as_bytes());
+        u32::from_le_bytes([0, 1, 2, 3].map(|i| digest.as_bytes()[i]))
+    };
+    KEYS.iter().map(|key| section(key).map_or(0, digest)).collect()
+}
+
+/// Compares digests and returns the keys in which two configs differ. The list is empty if that is unknown.
+pub fn differing_keys(ours: &[u32], theirs: &[u32]) -> Vec<&'static str> {
+    if ours.first() != theirs.first() && !theirs.is_empty() {
+        // The cluster names must be equal, or the hosts would be ignoring each other.
+        return vec!["the `seed` in the secret files"];
+    }
+    let pairs = KEYS.into_iter().zip(ours.iter().zip(theirs));
+    pairs.filter(|(_, (ours, theirs))| ours != theirs).map(|(key, _)| key).collect()
+}
+
+/// Returns whether two configs differ, but only in host-local keys.
+pub fn differ_only_in_local_keys(ours: &[u32], theirs: &[u32]) -> bool {
+    let keys = differing_keys(ours, theirs);
+    !keys.is_empty() && keys.iter().all(|key| LOCAL_KEYS.contains(key))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn detects_differing_keys() {
+        let of = |hosts: &str, more: &str| {
+            let text = format!("cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{hosts}]\n{more}");
+            digests(&onemac_config::parse("a.yaml", &text).unwrap().to_yaml(), &[7; 32])
+        };
+        let one = "{ name: h1, gossip: '192.0.2.11:7946', interface: eth0 }";
+        let other = "{ name: h2, gossip: '192.0.2.12:7946', interface: eth0 }";
+        let ours = of(one, "");
+        assert!(differing_keys(&ours, &ours).is_empty());
+        assert_eq!(differing_keys(&ours, &of(other, "")), ["hosts"]);
+        let more = "on_event: [/bin/true]\nservices: [{ name: web, ports: [80] }]\n";
+        assert_eq!(
+            differing_keys(&ours, &of(&format!("{one}, {other}"), more)),
+            ["hosts", "on_event", "services"]
+        );
+        assert_eq!(differing_keys(&ours, &of(one, "router: true\n")), ["router"]);
+        assert!(differing_keys(&ours, &[]).is_empty(), "a host of protocol 7 does not tell");
+        let own = of(one, "on_event: [/bin/true]\nmetrics: { listen: '127.0.0.1:9946' }\n");
+        assert!(differ_only_in_local_keys(&ours, &own) && !differ_only_in_local_keys(&own, &own));
+        assert!(
+            !differ_only_in_local_keys(&ours, &of(other, "on_event: [/bin/true]\n"))
+                && !differ_only_in_local_keys(&ours, &[])
+        );
+        let text = include_str!("../../../config/tests/printed.yaml");
+        let all = digests(&onemac_config::parse("printed.yaml", text).unwrap().to_yaml(), &[7; 32]);
+        assert_eq!(
+            all.iter().filter(|digest| **digest == 0).count(),
+            6,
+            "metrics, sync, ipvs_timeouts, xdp, on_event, router"
+        );
+    }
+}

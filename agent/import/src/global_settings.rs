@@ -1,0 +1,123 @@
+//! Global LVS settings: connection synchronisation and timeouts.
+
+use std::time::Duration;
+
+use onemac_config::{ConnectionSync, Engine, IpvsTimeouts, Service};
+
+use crate::notes::Note;
+
+/// The sync ID to use if the source does not specify one.
+const ID: u8 = 1;
+/// The longest timeout that a config allows, in seconds.
+const TIMEOUT_MAX: u64 = 480 * 3600;
+
+/// Global settings, each with the line where it was found.
+#[derive(Default)]
+pub(crate) struct GlobalSettings {
+    sync: Option<(usize, ConnectionSync)>,
+    timeouts: Option<(usize, IpvsTimeouts)>,
+    /// Whether the source omits the sync ID.
+    without_id: bool,
+    /// Whether the VIPs are the clients' default gateway.
+    pub(crate) router: bool,
+    /// Whether forwarded sessions must leave a failed router at once. `cut_connections` does not apply to them.
+    pub(crate) cuts_sessions: bool,
+}
+
+impl GlobalSettings {
+    /// Enables connection synchronisation on this interface. A director runs both a sending and a receiving daemon, so
+    /// the file may have a line for each.
+    pub(crate) fn enable_sync(
+        &mut self,
+        line: usize,
+        interface: &str,
+        id: Option<&str>,
+    ) -> Result<(), String> {
+        let id = match id {
+            None | Some("0") => None,
+            Some(text) => Some(
+                text.parse::<u8>()
+                    .map_err(|_| format!("the sync ID `{text}` must be a number from 0 to 255"))?,
+            ),
+        };
+        let sync = ConnectionSync { interface: interface.to_owned(), id: id.unwrap_or(ID) };
+        if let Some((first, _)) = self.sync.as_ref().filter(|(_, first)| *first != sync) {
+            return Err(format!(
+                "the sync interface or ID differs from the one on line {first}, which is used instead"
+            ));
+        }
+        self.without_id = id.is_none();
+        self.sync.get_or_insert((line, sync));
+        Ok(())
+    }
+
+    pub(crate) fn disable_sync(&mut self) {
+        self.sync = None;
+    }
+
+    /// Sets the timeouts, in seconds. A value of 0 or `None` leaves that timeout unchanged.
+    pub(crate) fn set_timeouts(
+        &mut self,
+        line: usize,
+        [tcp, tcpfin, udp]: [Option<u64>; 3],
+        lost: &mut Vec<Note>,
+    ) {
+        let (_, timeouts) = self.timeouts.get_or_insert((line, IpvsTimeouts::default()));
+        let places = [(&mut timeouts.tcp, tcp), (&mut timeouts.tcpfin, tcpfin), (&mut timeouts.udp, udp)];
+        for (timeout, seconds) in places {
+            let Some(seconds) = seconds.filter(|seconds| *seconds > 0) else { continue };
+            if seconds > TIMEOUT_MAX {
+                lost.push(Note::new(
+                    line,
+                    format_args!("the timeout of {seconds} s is reduced to the maximum of {TIMEOUT_MAX} s"),
+                ));
+            }
+            *timeout = Some(Duration::from_secs(seconds.min(TIMEOUT_MAX)));
+        }
+        self.timeouts = self.timeouts.take().filter(|(_, timeouts)| *timeouts != IpvsTimeouts::default());
+    }
+
+    /// Drops the IPVS-only settings if no service uses IPVS. With nftables, every director picks the same server
+    /// without synchronisation, and different timeouts apply.
+    pub(crate) fn finalize(
+        &mut self,
+        services: &[&Service],
+        placeholders: &mut Vec<Note>,
+        lost: &mut Vec<Note>,
+    ) {
+        let mut backends = services.iter().filter_map(|service| service.backends.as_ref());
+        if !backends.any(|backends| backends.effective_engine() == Engine::Ipvs) {
+            self.sync = None;
+            lost.extend(self.timeouts.take().map(|(line, _)| {
+                let what = "the timeouts for IPVS do not apply, because nftables forwards these services. Set \
+                            `net.netfilter.nf_conntrack_tcp_timeout_*` instead";
+                Note::new(line, what)
+            }));
+        }
+        if let Some((line, ConnectionSync { interface, id })) = self.sync.as_ref().filter(|_| self.without_id)
+        {
+            let what = format_args!(
+                "`sync`: replace the ID {id} with one that no other cluster on {interface} uses"
+            );
+            placeholders.push(Note::new(*line, what));
+        }
+    }
+
+    /// Formats the settings as lines of the config file.
+    pub(crate) fn to_yaml(&self) -> String {
+        let mut yaml = String::from(if self.router { "router: true\n" } else { "" });
+        if self.cuts_sessions {
+            yaml += "# Move forwarded sessions as soon as the check fails, as keepalived does.\ntiming: { drain_timeout: 0s }\n";
+        }
+        if let Some((_, ConnectionSync { interface, id })) = &self.sync {
+            yaml += &format!("sync: {{ interface: \"{interface}\", id: {id} }}\n");
+        }
+        if let Some((_, IpvsTimeouts { tcp, tcpfin, udp })) = &self.timeouts {
+            let named = [("tcp", tcp), ("tcpfin", tcpfin), ("udp", udp)];
+            let named =
+                named.iter().filter_map(|(key, timeout)| Some(format!("{key}: {}s", (**timeout)?.as_secs())));
+            yaml += &format!("ipvs_timeouts: {{ {} }}\n", named.collect::<Vec<_>>().join(", "));
+        }
+        yaml
+    }
+}

@@ -1,0 +1,375 @@
+//! Tracks which delivery probes from each host were received and which were missed. This module is pure: the current
+//! time is passed as an argument.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use onemac_core::delivery::{IpVersion, PerVersion};
+use onemac_core::time::Time;
+
+use crate::gossip::probe::Probe;
+
+/// Maximum number of probe packets that a host sends and receives per second, regardless of cluster size.
+const PER_SECOND: u32 = 20;
+/// Minimum interval between a host's probes. Small clusters do not need to probe more often.
+const INTERVAL_MIN: Duration = Duration::from_millis(200);
+/// How long probes from all hosts must be missing to count as a fault. The lease is used instead if it is longer.
+const SILENCE: Duration = Duration::from_millis(800);
+/// Gap between ticks after which this host is considered to have stalled. Half the lease is used instead if it is
+/// longer.
+const STALL_THRESHOLD: Duration = Duration::from_millis(400);
+/// Maximum extra delay of a probe compared with the sender's previous probe, in milliseconds.
+const LATE_MS: u64 = 2000;
+/// Maximum number of probes counted as missed in one gap, such as after a host was suspended.
+const GAP_MAX: u64 = 3;
+/// Maximum number of a host's probes counted as lost in one gap. Longer gaps occur when the host has stalled.
+const LOST_AT_ONCE: u64 = 2;
+/// Thresholds for lost probes among a host's last 32. A fault is raised above the first, and cleared at or below the
+/// second.
+const LOST: u32 = 7;
+const LOST_RECOVERY_THRESHOLD: u32 = 3;
+/// Thresholds for received probes among the last 32. Below the first, all probes are treated as missing until the count
+/// reaches the second.
+const TOO_FEW: u32 = 16;
+const ENOUGH: u32 = 24;
+
+/// The last probe received from a host.
+#[derive(Clone, Copy, Debug)]
+struct LastProbe {
+    at: Time,
+    incarnation: u64,
+    sent_ms: u64,
+    number: Option<u32>,
+}
+
+impl LastProbe {
+    /// Returns how many probes were sent between this one and `next`, if both have sequence numbers. Elapsed time alone
+    /// is not enough, because a busy or restarting agent sends no probes.
+    fn sent_before(&self, next: &Probe) -> Option<u64> {
+        let (last, next) = (self.number?, next.number?);
+        // Sequence numbers start over when the agent restarts.
+        let last = if next > last { last } else { 0 };
+        Some((next - last).saturating_sub(1).into())
+    }
+}
+
+#[derive(Debug)]
+struct HostHistory {
+    /// Time since which the host has been alive and is expected to send probes.
+    since: Time,
+    last: PerVersion<Option<LastProbe>>,
+    /// Bitmap of the last 32 probes across both IP versions. A bit is set if the probe arrived.
+    came: u32,
+    /// Whether too many of them are missing.
+    is_lossy: bool,
+}
+
+/// Location of intermittent probe loss.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// On the path to this host, regardless of the sender.
+    Here,
+    /// On the path from these hosts.
+    From(Vec<String>),
+}
+
+/// Probe history for one IP version, aggregated over all hosts.
+#[derive(Clone, Copy, Debug)]
+struct AggregateHistory {
+    newest: Option<Time>,
+    /// Bitmap of the last 32 probes. A bit is set if the probe arrived.
+    came: u32,
+    too_few: bool,
+}
+
+/// History of the probes that this host has received from other hosts.
+#[derive(Debug)]
+pub struct ProbeHistory {
+    /// Interval between a host's probes.
+    pub interval: Duration,
+    lease: Duration,
+    /// Time since which probes have been expected from at least one host.
+    since: Time,
+    /// Time of the last call to [`Self::set_live_hosts`].
+    met: Time,
+    known: BTreeMap<String, HostHistory>,
+    together: PerVersion<AggregateHistory>,
+}
+
+impl ProbeHistory {
+    /// Creates the state for a cluster with the given number of hosts and of IP versions among its VIPs.
+    pub fn new(now: Time, hosts: usize, versions: usize, lease: Duration) -> Self {
+        let packets = (hosts * versions) as u32;
+        let interval = (Duration::from_secs(1) * packets / PER_SECOND).max(INTERVAL_MIN);
+        let together = AggregateHistory { newest: None, came: u32::MAX, too_few: false };
+        let together = PerVersion { v4: together, v6: together };
+        ProbeHistory { interval, lease, since: now, met: now, known: BTreeMap::new(), together }
+    }
+
+    /// Updates the set of live hosts. This must be called regularly. A long gap between calls means that this host
+    /// stalled, possibly along with its neighbours, so probes missed during the gap are not counted.
+    pub fn set_live_hosts(&mut self, now: Time, alive: &[&str]) {
+        let stood = now.since(std::mem::replace(&mut self.met, now));
+        if stood >= STALL_THRESHOLD.max(self.lease / 2) {
+            self.shift_timestamps(stood);
+        }
+        if !alive.is_empty()
+            && alive.len() == self.known.len()
+            && alive.iter().all(|host| self.known.contains_key(*host))
+        {
+            return;
+        }
+        let mut before = std::mem::take(&mut self.known);
+        for host in alive {
+            let new =
+                || HostHistory { since: now, last: PerVersion::default(), came: u32::MAX, is_lossy: false };
+            self.known.insert((*host).into(), before.remove(*host).unwrap_or_else(new));
+        }
+        if self.known.is_empty() {
+            self.since = now;
+        }
+    }
+
+    /// Shifts all timestamps forward by `by`.
+    fn shift_timestamps(&mut self, by: Duration) {
+        let later = |at: Time| at + by;
+        self.since = later(self.since);
+        for version in IpVersion::BOTH {
+            let together = self.together.get_mut(version);
+            together.newest = together.newest.map(later);
+        }
+        for known in self.known.values_mut() {
+            known.since = later(known.since);
+            for version in IpVersion::BOTH {
+                if let Some(last) = known.last.get_mut(version) {
+                    last.at = later(last.at);
+                }
+            }
+        }
+    }
+
+    /// Records a probe. `incarnation` is the sender's incarnation according to its reports. Returns false if the probe
+    /// is forged or stale.
+    pub fn record(&mut self, now: Time, probe: &Probe, incarnation: Option<u64>) -> bool {
+        let version = if probe.v6 { IpVersion::V6 } else { IpVersion::V4 };
+        let Some(known) = self.known.get_mut(&probe.host).filter(|_| incarnation == Some(probe.incarnation))
+        else {
+            return false;
+        };
+        let last = known.last.get_mut(version);
+        let before = last.filter(|last| last.incarnation == probe.incarnation);
+        let mut missed = 0;
+        if let Some(last) = before {
+            let (went, came) =
+                (probe.sent_ms.saturating_sub(last.sent_ms), now.since(last.at).as_millis() as u64);
+            if went == 0 || went + LATE_MS < came {
+                return false;
+            }
+            let interval = self.interval.as_millis() as u64;
+            missed = ((went + interval / 2) / interval).saturating_sub(1).min(GAP_MAX);
+            missed = last.sent_before(probe).map_or(missed, |sent| sent.min(missed));
+        }
+        *last = Some(LastProbe {
+            at: now,
+            incarnation: probe.incarnation,
+            sent_ms: probe.sent_ms,
+            number: probe.number,
+        });
+        known.came = (known.came << missed.min(LOST_AT_ONCE)) << 1 | 1;
+        known.is_lossy =
+            known.came.count_zeros() > if known.is_lossy { LOST_RECOVERY_THRESHOLD } else { LOST };
+        let together = self.together.get_mut(version);
+        together.newest = Some(now);
+        together.came = (together.came << missed) << 1 | 1;
+        together.too_few = together.came.count_ones() < if together.too_few { ENOUGH } else { TOO_FEW };
+        true
+    }
+
+    /// Returns the time since the last probe from `host`.
+    pub fn age(&self, now: Time, host: &str, version: IpVersion) -> Option<Duration> {
+        let last = (*self.known.get(host)?.last.get(version))?;
+        Some(now.since(last.at))
+    }
+
+    /// Returns the time of the last probe of an IP version, or the time at which this host started expecting probes if
+    /// that is later.
+    pub fn newest(&self, version: IpVersion) -> Time {
+        self.together.get(version).newest.unwrap_or_default().max(self.since)
+    }
+
+    /// Returns how long all probes may be missing before it counts as a fault.
+    pub fn silence_timeout(&self) -> Duration {
+        self.lease.max(SILENCE).max(self.interval * 5 / 4)
+    }
+
+    /// Returns whether all, or almost all, probes of an IP version are missing.
+    pub fn all_missing(&self, now: Time, version: IpVersion) -> bool {
+        let silent = now.since(self.newest(version)) >= self.silence_timeout();
+        !self.known.is_empty() && (silent || self.together.get(version).too_few)
+    }
+
+    /// Returns where probes are being lost, if the loss is more than occasional.
+    pub fn loss(&self) -> Option<Loss> {
+        let lossy = self.known.iter().filter(|(_, known)| known.is_lossy);
+        let lossy: Vec<String> = lossy.map(|(host, _)| host.clone()).collect();
+        let all_lose = self.known.values().all(|known| known.came.count_zeros() > LOST_RECOVERY_THRESHOLD);
+        match lossy.is_empty() {
+            true => None,
+            false if all_lose && self.known.len() > 1 => Some(Loss::Here),
+            false => Some(Loss::From(lossy)),
+        }
+    }
+
+    /// Returns the live hosts whose probes are not arriving, for each IP version used by the VIPs.
+    pub fn missing_hosts(&self, now: Time, versions: &[IpVersion]) -> BTreeMap<String, PerVersion<bool>> {
+        let mut unseen: BTreeMap<String, PerVersion<bool>> = BTreeMap::new();
+        for version in versions {
+            let all = self.all_missing(now, *version);
+            for (host, known) in &self.known {
+                let last = known.last.get(*version).map_or(known.since, |last| last.at.max(known.since));
+                if all || now.since(last) >= self.silence_timeout().max(self.interval * 3) {
+                    *unseen.entry(host.clone()).or_default().get_mut(*version) = true;
+                }
+            }
+        }
+        unseen
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEASE: Duration = Duration::from_millis(800);
+
+    fn at(ms: u64) -> Time {
+        Time::from_millis(10_000 + ms)
+    }
+
+    fn probe(host: &str, sent_ms: u64) -> Probe {
+        Probe { host: host.into(), incarnation: 7, sent_ms, v6: false, number: None }
+    }
+
+    fn three_hosts() -> ProbeHistory {
+        let mut seen = ProbeHistory::new(at(0), 3, 2, LEASE);
+        seen.set_live_hosts(at(0), &["b", "c"]);
+        seen
+    }
+
+    #[test]
+    fn probe_rate_is_bounded_for_any_cluster_size() {
+        for hosts in [2, 3, 4, 16, 255] {
+            for versions in [1, 2] {
+                let interval = ProbeHistory::new(at(0), hosts, versions, LEASE).interval;
+                let packets = (hosts * versions) as f64 / interval.as_secs_f64();
+                assert!(packets <= 20.001, "{packets} a second with {hosts} hosts");
+            }
+        }
+    }
+
+    #[test]
+    fn detects_missing_probes_per_host_and_overall() {
+        let mut seen = three_hosts();
+        let interval = seen.interval.as_millis() as u64;
+        let mut now = 0;
+        while now < 5000 {
+            now += interval;
+            assert!(seen.record(at(now), &probe("b", now), Some(7)));
+        }
+        let missed = |seen: &ProbeHistory, now| {
+            let unseen = seen.missing_hosts(at(now), &[IpVersion::V4]);
+            unseen.into_keys().collect::<Vec<_>>()
+        };
+        assert_eq!(missed(&seen, now), ["c"], "it has never been heard");
+        assert_eq!(missed(&seen, now + 799), ["c"]);
+        assert_eq!(missed(&seen, now + 800), ["b", "c"]);
+        assert!(!seen.all_missing(at(now + 799), IpVersion::V4));
+        seen.set_live_hosts(at(now), &[]);
+        assert!(missed(&seen, now + 5000).is_empty(), "nobody lives");
+    }
+
+    #[test]
+    fn ignores_probes_missed_during_local_stall() {
+        let mut seen = three_hosts();
+        let looks = |from: u64, to: u64| (from..=to).step_by(200);
+        let missed = |seen: &ProbeHistory, now| !seen.missing_hosts(at(now), &[IpVersion::V4]).is_empty();
+        for now in looks(200, 600) {
+            seen.set_live_hosts(at(now), &["b", "c"]);
+            assert!(!missed(&seen, now));
+        }
+        seen.set_live_hosts(at(3600), &["b", "c"]);
+        assert!(!missed(&seen, 3600), "nobody listened for three seconds");
+        seen.set_live_hosts(at(3800), &["b", "c"]);
+        assert!(missed(&seen, 3800), "nobody's probes came while it ran, for 800 ms");
+        seen.set_live_hosts(at(6800), &["b", "c"]);
+        assert!(missed(&seen, 6800), "it knew that before it stood still once more");
+    }
+
+    #[test]
+    fn slow_ticks_with_long_lease_are_not_a_stall() {
+        let mut seen = ProbeHistory::new(at(0), 3, 2, Duration::from_secs(5));
+        (0..6).for_each(|second| seen.set_live_hosts(at(second * 1000), &["b", "c"]));
+        assert!(seen.all_missing(at(5000), IpVersion::V4));
+    }
+
+    #[test]
+    fn rejects_replayed_probes() {
+        let mut seen = three_hosts();
+        assert!(seen.record(at(0), &probe("b", 1000), Some(7)));
+        assert!(!seen.record(at(10), &probe("b", 1000), Some(7)), "it is the same");
+        assert!(!seen.record(at(10), &probe("b", 900), Some(7)), "it is older");
+        assert!(!seen.record(at(10), &probe("b", 1300), Some(8)), "another incarnation");
+        assert!(!seen.record(at(10), &probe("x", 1300), Some(7)), "a stranger");
+        assert!(!seen.record(at(60_000), &probe("b", 1300), Some(7)), "it was kept for a minute");
+        assert!(seen.record(at(60_000), &probe("b", 60_900), Some(7)));
+    }
+
+    #[test]
+    fn distinguishes_sender_loss_from_receiver_loss() {
+        let mut seen = three_hosts();
+        let interval = seen.interval.as_millis() as u64;
+        let mut run = |numbers: std::ops::Range<u64>, lossy: &[&str]| {
+            for n in numbers {
+                for host in ["b", "c"] {
+                    let comes = !lossy.contains(&host) || n % 4 != 0;
+                    assert!(!comes || seen.record(at(n * interval), &probe(host, n * interval), Some(7)));
+                }
+            }
+            seen.loss()
+        };
+        assert_eq!(run(1..50, &["b"]), Some(Loss::From(vec!["b".into()])));
+        assert_eq!(run(50..100, &["b", "c"]), Some(Loss::Here));
+        assert_eq!(run(100..150, &[]), None);
+    }
+
+    #[test]
+    fn unsent_probes_do_not_count_as_lost() {
+        // One probe arrives every third interval, with its sequence number given by `number`.
+        let loss = |number: fn(u32) -> Option<u32>| {
+            let mut seen = three_hosts();
+            for n in 1..50 {
+                let ms = u64::from(n) * 3 * seen.interval.as_millis() as u64;
+                assert!(seen.record(at(ms), &Probe { number: number(n), ..probe("b", ms) }, Some(7)));
+            }
+            (seen.loss().is_some(), seen.together.v4.too_few)
+        };
+        assert_eq!(loss(Some), (false, false), "a slow agent");
+        assert_eq!(loss(|n| Some(n % 2 + 1)), (false, false), "an agent that restarts again and again");
+        assert_eq!(loss(|n| Some(n * 3)), (true, true), "two of three are lost");
+        assert_eq!(loss(|_| None), (true, true), "an earlier release");
+    }
+
+    #[test]
+    fn heavy_loss_counts_as_total_loss() {
+        let mut seen = three_hosts();
+        let interval = seen.interval.as_millis() as u64;
+        let mut run = |from: u64, every: u64| {
+            let numbers = (from..from + 60).filter(|n| n % every == 0);
+            numbers.for_each(|n| assert!(seen.record(at(n * interval), &probe("b", n * interval), Some(7))));
+            seen.all_missing(at((from + 57) * interval), IpVersion::V4)
+        };
+        assert!(!run(0, 1));
+        assert!(!run(60, 2) && run(120, 3), "every second one is lost, then two of three");
+        assert!(!run(180, 1));
+    }
+}

@@ -1,0 +1,149 @@
+//! Tracks requests to one machine and decides when missing replies mean that it is unresponsive. This module is pure:
+//! the current time is passed as an argument.
+
+use std::time::Duration;
+
+use onemac_core::time::Time;
+
+/// Retry interval for an unanswered request, and the maximum number of fast retries. Later retries use the normal
+/// interval.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const MAX_FAST_RETRIES: u32 = 8;
+/// Request interval while any of the last 32 requests is unanswered, to find out quickly whether the loss was a
+/// one-off.
+const LOSSY_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of consecutive unanswered requests after which the machine is considered unresponsive.
+const SILENT: u32 = 4;
+/// Thresholds for lost replies among the last 32 requests. Above the first, a machine becomes unresponsive. Above the
+/// second, it remains unresponsive.
+const LOST: u32 = 8;
+const LOST_RECOVERY_THRESHOLD: u32 = 3;
+
+/// Request schedule and reply history for one machine.
+#[derive(Clone, Copy, Debug)]
+pub struct ReplyTracker {
+    asked: Option<Time>,
+    /// Whether the last request is still waiting for a reply.
+    open: bool,
+    /// Number of consecutive unanswered requests.
+    misses: u32,
+    /// Bitmap of which of the last 32 requests got a reply.
+    history: u32,
+    silent: bool,
+}
+
+impl Default for ReplyTracker {
+    fn default() -> Self {
+        ReplyTracker { asked: None, open: false, misses: 0, history: u32::MAX, silent: false }
+    }
+}
+
+impl ReplyTracker {
+    /// Returns whether the next request is due and, if so, records it as sent. All received replies must be recorded
+    /// before calling this.
+    pub fn poll_request(&mut self, now: Time, interval: Duration) -> bool {
+        let waits = match self.open {
+            true if self.misses < MAX_FAST_RETRIES => RETRY_INTERVAL,
+            true => interval,
+            // Probe more often once a machine starts responding again, to confirm its recovery quickly.
+            false if self.silent => RETRY_INTERVAL,
+            false if !self.is_loss_free() => LOSSY_INTERVAL,
+            false => interval,
+        };
+        let waits = waits.min(interval);
+        if self.asked.is_some_and(|at| now.since(at) < waits) {
+            return false;
+        }
+        if self.open {
+            self.misses += 1;
+            self.note(false);
+        }
+        (self.asked, self.open) = (Some(now), true);
+        true
+    }
+
+    /// Records a reply.
+    pub fn record_reply(&mut self) {
+        if self.open {
+            (self.open, self.misses) = (false, 0);
+            self.note(true);
+        }
+    }
+
+    /// Discards the outstanding request. A reply that is missed while this host is stalled or has no link does not
+    /// count as lost.
+    pub fn discard_pending(&mut self) {
+        (self.open, self.misses) = (false, 0);
+    }
+
+    /// Returns whether all of the last 32 requests got a reply.
+    pub fn is_loss_free(&self) -> bool {
+        self.history == u32::MAX
+    }
+
+    /// Returns whether the machine has stopped replying or is losing too many replies.
+    pub fn is_unresponsive(&self) -> bool {
+        self.silent
+    }
+
+    fn note(&mut self, answered: bool) {
+        self.history = self.history << 1 | u32::from(answered);
+        let lost = self.history.count_zeros();
+        self.silent =
+            self.misses >= SILENT || lost > if self.silent { LOST_RECOVERY_THRESHOLD } else { LOST };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const INTERVAL: Duration = Duration::from_secs(1);
+
+    /// Runs the prober over the time range `ms`, with `answers` deciding which requests get a reply. Returns when the
+    /// machine first became unresponsive, and whether it is unresponsive at the end.
+    fn run(
+        dialogue: &mut ReplyTracker,
+        ms: std::ops::Range<u64>,
+        answers: impl Fn(u32) -> bool,
+    ) -> (Option<u64>, bool) {
+        let (mut first, mut asked) = (None, 0);
+        for now in ms.step_by(50) {
+            if dialogue.poll_request(Time::from_millis(now), INTERVAL) {
+                asked += 1;
+                if answers(asked) {
+                    dialogue.record_reply();
+                }
+            }
+            if dialogue.is_unresponsive() {
+                first = first.or(Some(now));
+            }
+        }
+        (first, dialogue.is_unresponsive())
+    }
+
+    #[test]
+    fn detects_silence_within_two_seconds_and_recovers() {
+        let mut dialogue = ReplyTracker::default();
+        assert_eq!(run(&mut dialogue, 0..60_000, |_| true), (None, false));
+        let (first, silent) = run(&mut dialogue, 60_000..90_000, |_| false);
+        assert!(silent && first.is_some_and(|at| at <= 62_000), "{first:?}");
+        assert!(!run(&mut dialogue, 90_000..100_000, |_| true).1);
+    }
+
+    #[test]
+    fn tolerates_10_percent_loss_but_not_30_percent() {
+        let mut dialogue = ReplyTracker::default();
+        assert_eq!(run(&mut dialogue, 0..600_000, |n| n % 10 > 0), (None, false));
+        let (first, _) = run(&mut dialogue, 600_000..640_000, |n| n % 10 > 2);
+        assert!(first.is_some_and(|at| at <= 620_000), "{first:?}");
+    }
+
+    #[test]
+    fn limits_requests_to_unresponsive_machine() {
+        let mut dialogue = ReplyTracker::default();
+        let questions =
+            (0..60_000).step_by(50).filter(|ms| dialogue.poll_request(Time::from_millis(*ms), INTERVAL));
+        assert!(questions.count() < 70);
+    }
+}

@@ -1,0 +1,78 @@
+//! Sockets for ARP and neighbour discovery on the service network.
+
+use std::io;
+
+use nix::libc;
+
+use crate::kernel::packet::PacketSocket;
+use crate::kernel::packet_filter::{
+    ADVERTISEMENT, ICMPV6, REPLY, REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal, load,
+};
+
+/// Maximum number of frames read per tick.
+const READ_MAX: usize = 256;
+/// Number of bytes captured per frame, enough for a neighbour advertisement with its options.
+pub const LENGTH: usize = 128;
+
+/// Sockets for incoming replies. Packets dropped by the rules never reach them, so those add no overhead.
+pub struct ReplySockets {
+    arp: PacketSocket,
+    advertisements: PacketSocket,
+}
+
+impl ReplySockets {
+    pub fn open(index: u32) -> io::Result<Self> {
+        let (yes, no) = (|| capture(LENGTH as u32), || capture(0));
+        let of_arp = [load(2, 20), jump_if_equal(REPLY, 0, 1), yes(), no()];
+        let advertisements = [
+            load(1, 20),
+            jump_if_equal(ICMPV6, 0, 3),
+            load(1, 54),
+            jump_if_equal(ADVERTISEMENT, 0, 1),
+            yes(),
+            no(),
+        ];
+        Ok(ReplySockets {
+            arp: PacketSocket::open_with_filter(index, libc::ETH_P_ARP as u16, &of_arp)?,
+            advertisements: PacketSocket::open_with_filter(index, libc::ETH_P_IPV6 as u16, &advertisements)?,
+        })
+    }
+
+    pub fn is_bound_to(&self, index: u32) -> bool {
+        self.arp.is_bound_to(index) && self.advertisements.is_bound_to(index)
+    }
+
+    /// Returns the frames that have been received.
+    pub fn read(&self) -> Vec<Vec<u8>> {
+        [&self.arp, &self.advertisements].into_iter().flat_map(frames).collect()
+    }
+
+    /// Sends a frame. Errors caused by a full queue or a down interface are ignored, since clients get no replies in
+    /// that case either.
+    pub fn send(&self, frame: Option<Vec<u8>>) {
+        let _ = frame.map(|frame| self.arp.send(&frame));
+    }
+}
+
+/// Opens a socket that receives all incoming requests, including those that the rules drop because they belong to
+/// another host. The socket adds overhead to every frame.
+pub fn open_request_socket(index: u32) -> io::Result<PacketSocket> {
+    let untagged = [
+        load(4, (libc::SKF_AD_OFF + libc::SKF_AD_VLAN_TAG_PRESENT) as u32),
+        jump_if_equal(0, 1, 0),
+        capture(0),
+    ];
+    let questions = arp_or_icmpv6(Some(REQUEST), SOLICITATION, LENGTH as u32);
+    let program: Vec<_> = untagged.into_iter().chain(questions).collect();
+    PacketSocket::open_with_filter(index, libc::ETH_P_ALL as u16, &program)
+}
+
+/// Returns the frames queued on a socket.
+pub fn frames(socket: &PacketSocket) -> Vec<Vec<u8>> {
+    let mut buffer = [0; LENGTH];
+    let next = || {
+        let length = socket.try_receive(&mut buffer).ok()??;
+        Some(buffer[..length.min(LENGTH)].to_vec())
+    };
+    std::iter::from_fn(next).take(READ_MAX).collect()
+}

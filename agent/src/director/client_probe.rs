@@ -1,0 +1,177 @@
+//! Probes real servers through the forwarding path, as a client would reach them, and evaluates the results.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use onemac_config::{Backends, Check, ClusterConfig, Method, Protocol, ServerAddress, Service};
+use onemac_core::health::Rules;
+use onemac_rules::MacAddr;
+
+use super::forwards::Hosts;
+use super::handshake::{self, Probe, ProbePath};
+use super::pool::{Key, Server, health_check_for};
+
+/// Interval between probes, and minimum time to wait for replies.
+pub const INTERVAL: Duration = Duration::from_secs(1);
+const MIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum time to wait for replies, regardless of the health check's timeout, so that one server that is down does not
+/// delay probing the others.
+const MAX_TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of failures before a server is unhealthy, and of successes before it is healthy again, for services without a
+/// health check.
+const FALL: u8 = 3;
+const RISE: u8 = 2;
+
+/// Test client addresses for servers that see real client addresses. They are reserved addresses that are only used as
+/// a source and are not assigned to any machine (RFC 7600, RFC 6666).
+const CLIENT4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
+const CLIENT6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 8);
+
+/// Returns whether a service's servers get client probes. They do if the service uses TCP, unless replies are
+/// guaranteed to return to the director anyway.
+pub fn is_probed(service: &Service, backends: &Backends) -> bool {
+    let tcp = !service.ports.is_empty() && service.protocols.contains(&Protocol::Tcp);
+    tcp && !(backends.method == Method::Nat && backends.snat)
+}
+
+/// Returns the thresholds for deciding that a server is not responding to clients.
+pub fn rules(check: Option<&Check>) -> Rules {
+    let (fall, rise) = check.map_or((FALL, RISE), |check| (check.fall, check.rise));
+    Rules { interval: INTERVAL, fall, rise }
+}
+
+/// Returns the reason to display for a server that does not respond.
+pub fn failure_reason(method: Method) -> &'static str {
+    match method {
+        Method::Direct => {
+            "the server does not accept connections to the VIP; add the VIP to its loopback interface (see `onemac realserver`)"
+        }
+        Method::Tunnel => {
+            "the server does not accept tunnelled connections to the VIP; it needs a tunnel interface and the VIP (see \
+             `onemac realserver`)"
+        }
+        Method::Nat => {
+            "the server's replies do not return through this director; set its default gateway to the configured \
+             `gateway` or to this host, or set `snat: true`"
+        }
+    }
+}
+
+/// Returns the test client addresses. No machine has them, so servers' replies to them are consumed by this host.
+pub fn clients(config: &ClusterConfig) -> BTreeSet<IpAddr> {
+    let services = config.services.iter().filter_map(|service| Some((service, service.backends.as_ref()?)));
+    let seen =
+        services.filter(|(service, backends)| backends.method == Method::Nat && is_probed(service, backends));
+    seen.flat_map(|(_, backends)| config.vips.iter().map(|vip| client(backends, *vip))).collect()
+}
+
+/// Returns the test client address of the same IP version as `server`.
+fn client(backends: &Backends, server: IpAddr) -> IpAddr {
+    let named = backends.test_client.filter(|client| client.is_ipv4() == server.is_ipv4());
+    named.unwrap_or(if server.is_ipv4() { CLIENT4.into() } else { CLIENT6.into() })
+}
+
+/// Builds the probe for one server. Returns `None` if there is nothing to probe or the server's MAC address is unknown.
+pub fn build_probe(
+    service: &Service,
+    vips: &[IpAddr],
+    server: &Server,
+    mac: Option<&MacAddr>,
+    hosts: &Hosts,
+) -> Option<Probe> {
+    let backends = service.backends.as_ref().filter(|b| is_probed(service, b))?;
+    let ServerAddress::Ip(address) = server.address else { return None };
+    let port = service
+        .probe_port(health_check_for(service, (server.address, server.port)).and_then(|check| check.port))?;
+    let vips = if service.vips.is_empty() { vips } else { &service.vips };
+    // A tunnel could carry the other IP version, but the reply must be able to reach this host.
+    let vip = vips.iter().find(|vip| vip.is_ipv4() == address.is_ipv4());
+    let (at, path) = match backends.method {
+        Method::Direct => (
+            SocketAddr::new(*vip?, port),
+            ProbePath::Frame { to: *mac?, is_director: hosts.is_peer(address) },
+        ),
+        Method::Tunnel => (SocketAddr::new(*vip?, port), ProbePath::Tunnelled(backends.tunnel)),
+        Method::Nat => {
+            let at = SocketAddr::new(address, server.port.unwrap_or(port));
+            (at, ProbePath::Routed(client(backends, address)))
+        }
+    };
+    Some(Probe { key: server.key(service), server: address, at, path })
+}
+
+/// Sends all probes, each on the interface with the given index, and returns whether each server replied. Blocks until
+/// the results are known.
+pub fn send_probes(
+    questions: BTreeMap<u32, Vec<Probe>>,
+    gateway: Option<MacAddr>,
+    patience: Duration,
+) -> Vec<(Key, bool)> {
+    let on = |(device, questions): (u32, Vec<Probe>)| {
+        match handshake::probe_servers(device, gateway, &questions, patience.clamp(MIN_TIMEOUT, MAX_TIMEOUT))
+        {
+            Ok(answered) => {
+                questions.into_iter().map(|q| (q.key.clone(), answered.contains(&q.key))).collect()
+            }
+            // This is a local error, which says nothing about the servers.
+            Err(error) => {
+                tracing::debug!("cannot probe real servers through the forwarding path: {error}");
+                Vec::new()
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        let asked: Vec<_> = questions.into_iter().map(|one| scope.spawn(move || on(one))).collect();
+        asked.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::director::{example, pool};
+
+    fn probes(backends: &str) -> Vec<(String, String)> {
+        probes_for_ports("[80]", backends)
+    }
+
+    fn probes_for_ports(ports: &str, backends: &str) -> Vec<(String, String)> {
+        let config = example::config(&format!("ports: {ports}, backends: {{ {backends} }}"));
+        let service = &config.services[0];
+        let servers = pool::configured(service.backends.as_ref().unwrap());
+        let mac = MacAddr([2, 0, 0, 0, 0, 1]);
+        let question = |server| build_probe(service, &config.vips, server, Some(&mac), &Hosts::default());
+        let told = |q: Probe| (q.at.to_string(), format!("{:?}", q.path));
+        servers.iter().filter_map(question).map(told).collect()
+    }
+
+    #[test]
+    fn probes_a_listening_service_port() {
+        let server = "method: nat, servers: [{ address: 10.0.0.1 }]";
+        let port =
+            |ports: &str, check: &str| probes_for_ports(ports, &format!("{server}{check}"))[0].0.clone();
+        assert_eq!(port("[20-21, 80]", ""), "10.0.0.1:21");
+        assert_eq!(port("[20, 21, 80]", ", check: { type: http, port: 80 }"), "10.0.0.1:80");
+        assert_eq!(port("[80]", ", check: { type: http, port: 8080 }"), "10.0.0.1:80", "not a client's port");
+    }
+
+    #[test]
+    fn builds_probe_for_each_forwarding_method() {
+        let told = |at: &str, way: &str| (at.to_owned(), way.to_owned());
+        let servers = "servers: [{ address: 10.0.0.1 }, { address: local }, { address: \"2001:db8:1::1\" }]";
+        assert_eq!(
+            probes(&format!("method: nat, {servers}")),
+            [told("10.0.0.1:80", "Routed(192.0.0.8)"), told("[2001:db8:1::1]:80", "Routed(100::8)")]
+        );
+        assert_eq!(
+            probes(&format!("method: nat, test_client: 10.1.0.9, {servers}")),
+            [told("10.0.0.1:80", "Routed(10.1.0.9)"), told("[2001:db8:1::1]:80", "Routed(100::8)")]
+        );
+        assert!(probes(&format!("method: nat, snat: true, {servers}")).is_empty());
+        assert_eq!(
+            probes(&format!("method: tunnel, tunnel: {{ type: gre }}, {servers}")),
+            [told("192.0.2.25:80", "Wrapped(Gre)"), told("[2001:db8::25]:80", "Wrapped(Gre)")]
+        );
+    }
+}

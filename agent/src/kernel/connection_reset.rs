@@ -1,0 +1,109 @@
+//! Resets the connections of local servers through sock_diag(7), like `ss -K`. Both endpoints get an error immediately.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use netlink_sys::protocols::NETLINK_SOCK_DIAG;
+use netlink_sys::{Socket, SocketAddr};
+use nix::errno::Errno;
+use nix::libc::{AF_INET, AF_INET6, IPPROTO_TCP};
+use onemac_rules::{DesiredState, Protocol, Service};
+
+/// Message types and flags from linux/sock_diag.h and linux/netlink.h.
+const SOCKETS: u16 = 20;
+const DESTROY: u16 = 21;
+const ERROR: u16 = 2;
+const DONE: u16 = 3;
+const REQUEST: u16 = 0x01;
+const ACK: u16 = 0x04;
+const DUMP: u16 = 0x300;
+/// Sizes of the netlink header and of a socket ID (`inet_diag_sockid`), in bytes.
+const HEADER: usize = 16;
+const IDENTITY: usize = 48;
+/// All TCP states except closed, listening, and those in which the process no longer has a socket.
+const STATES: u32 = 0xfff & !(1 << 6 | 1 << 7 | 1 << 10);
+
+/// Returns the services whose local connections must be reset now, because they allow only one host at a time and this
+/// host has just stopped serving them.
+pub fn services_to_reset<'a>(from: &'a [Service], to: &'a [Service]) -> impl Iterator<Item = &'a Service> {
+    let had = move |now: &&Service| from.iter().any(|old| old.name == now.name && old.accepts());
+    to.iter().filter(|now| now.cut && !now.accepts()).filter(had)
+}
+
+/// Resets all local TCP connections on this service's VIPs and ports. Returns how many were reset.
+pub fn reset_connections(wanted: &DesiredState, service: &Service) -> io::Result<usize> {
+    let vips = if service.vips.is_empty() { &wanted.vips } else { &service.vips };
+    let has = |port| {
+        service.matches_all_ports() || service.ports.iter().flatten().any(|it| *it == (Protocol::Tcp, port))
+    };
+    let mut socket = Socket::new(NETLINK_SOCK_DIAG)?;
+    socket.bind_auto()?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    let mut count = 0;
+    for family in [AF_INET, AF_INET6] {
+        let mut found = Vec::new();
+        send_request(&socket, (SOCKETS, DUMP), family, &[0; IDENTITY], |told| {
+            let identity: Option<[u8; IDENTITY]> =
+                told.get(4..4 + IDENTITY).and_then(|id| id.try_into().ok());
+            found.extend(identity.filter(|id| {
+                let (address, port) = local_end(id, family);
+                vips.contains(&address) && has(port)
+            }));
+        })?;
+        for identity in found {
+            match send_request(&socket, (DESTROY, ACK), family, &identity, |_| {}) {
+                // The connection has already closed.
+                Err(error) if error.raw_os_error() == Some(Errno::ENOENT as i32) => {}
+                done => done.map(|()| count += 1)?,
+            }
+        }
+    }
+    Ok(count)
+}
+
+fn local_end(identity: &[u8; IDENTITY], family: i32) -> (IpAddr, u16) {
+    let mut address = [0; 16];
+    address.copy_from_slice(&identity[4..20]);
+    let address = match family {
+        AF_INET => IpAddr::V4(Ipv4Addr::new(address[0], address[1], address[2], address[3])),
+        // An IPv6 socket may carry an IPv4 connection.
+        _ => IpAddr::V6(Ipv6Addr::from(address)).to_canonical(),
+    };
+    (address, u16::from_be_bytes([identity[0], identity[1]]))
+}
+
+/// Sends an `inet_diag_req_v2` request and reads all replies.
+fn send_request(
+    socket: &Socket,
+    (kind, flags): (u16, u16),
+    family: i32,
+    identity: &[u8; IDENTITY],
+    mut told: impl FnMut(&[u8]),
+) -> io::Result<()> {
+    let mut request = Vec::new();
+    request.extend(((HEADER + 8 + IDENTITY) as u32).to_ne_bytes());
+    request.extend([kind, flags | REQUEST].iter().flat_map(|field| field.to_ne_bytes()));
+    request.extend([0; 8]);
+    request.extend([family as u8, IPPROTO_TCP as u8, 0, 0]);
+    request.extend(STATES.to_ne_bytes());
+    request.extend(identity);
+    socket.send(&request, 0)?;
+    loop {
+        let (answer, _) = socket.recv_from_full()?;
+        let mut rest = &answer[..];
+        while let Some((length, kind)) = rest.first_chunk::<6>().map(|b| {
+            (u32::from_ne_bytes([b[0], b[1], b[2], b[3]]) as usize, u16::from_ne_bytes([b[4], b[5]]))
+        }) {
+            let Some(data) = rest.get(HEADER..length) else { break };
+            match kind {
+                DONE => return Ok(()),
+                ERROR => {
+                    let code = data.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
+                    return if code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(-code)) };
+                }
+                _ => told(data),
+            }
+            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+        }
+    }
+}

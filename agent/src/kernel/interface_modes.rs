@@ -1,0 +1,93 @@
+//! Detects modes and settings of the interfaces underneath the macvlan that keep clients from reaching their host, even
+//! though each interface is working.
+
+use std::fs;
+use std::path::Path;
+
+use super::ethtool;
+use crate::control::messages::Warning;
+
+/// The sysfs directory that lists network interfaces.
+const DEVICES: &str = "/sys/class/net";
+
+/// The settings of an interface that can affect clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Mode {
+    name: String,
+    /// Bonding mode, such as `balance-alb`.
+    bond: Option<String>,
+    /// Whether the NIC delivers frames directly to macvlan interfaces.
+    feeds_macvlans: bool,
+}
+
+/// Reads the modes of the service interface and its lower interfaces.
+fn read(service: &str) -> Vec<Mode> {
+    let mut modes: Vec<Mode> = Vec::new();
+    let mut names = vec![service.to_owned()];
+    while let Some(name) = names.pop() {
+        if modes.iter().any(|mode| mode.name == name) {
+            continue;
+        }
+        let path = Path::new(DEVICES).join(&name);
+        let below = fs::read_dir(&path).into_iter().flatten().flatten();
+        let below =
+            below.filter_map(|file| Some(file.file_name().to_str()?.strip_prefix("lower_")?.to_owned()));
+        let is_bridge = path.join("bridge").exists();
+        if !is_bridge {
+            // Bridge ports are skipped because they also carry other machines' frames.
+            names.extend(below);
+        }
+        let bond = fs::read_to_string(path.join("bonding/mode")).ok();
+        let bond = bond.and_then(|mode| Some(mode.split_whitespace().next()?.to_owned()));
+        let feeds_macvlans = name == service && ethtool::is_enabled(&name, ethtool::L2_FWD_OFFLOAD);
+        modes.push(Mode { name, bond, feeds_macvlans });
+    }
+    modes
+}
+
+/// Returns a warning for each harmful mode on the service interface or its lower interfaces.
+pub fn check(service: &str) -> Vec<Warning> {
+    faults(&read(service))
+}
+
+fn faults(modes: &[Mode]) -> Vec<Warning> {
+    let fault = |mode: &Mode| match mode {
+        Mode { name, bond: Some(bond), .. } if ["balance-tlb", "balance-alb"].contains(&bond.as_str()) => {
+            Some(Warning::new(
+                format!(
+                    "bond {name} uses mode {bond}, in which its NICs send frames from the cluster MAC; the \
+                     switch learns that address and sends all clients to one host"
+                ),
+                "change the bonding mode to active-backup, balance-xor or 802.3ad",
+            ))
+        }
+        Mode { name, feeds_macvlans: true, .. } => Some(Warning::new(
+            format!(
+                "NIC {name} passes frames directly to the macvlan interface and bypasses onemac's rules, so \
+                 this host serves no clients"
+            ),
+            format!("run `ethtool -K {name} {} off`, then `onemac restart`", ethtool::L2_FWD_OFFLOAD),
+        )),
+        _ => None,
+    };
+    modes.iter().filter_map(fault).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn harmful_bond_modes_and_macvlan_offload_are_reported() {
+        let bond = |mode: &str| Mode { name: "bond0".into(), bond: Some(mode.into()), ..Mode::default() };
+        let what = |modes: &[Mode]| faults(modes).into_iter().map(|fault| fault.what).collect::<String>();
+        for mode in ["balance-tlb", "balance-alb"] {
+            assert!(what(&[bond(mode)]).contains(mode));
+        }
+        for mode in ["active-backup", "balance-rr", "balance-xor", "802.3ad", "broadcast"] {
+            assert_eq!(what(&[bond(mode)]), "");
+        }
+        let card = Mode { name: "eth0".into(), feeds_macvlans: true, ..Mode::default() };
+        assert!(what(&[card]).contains("eth0"));
+    }
+}

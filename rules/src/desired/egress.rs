@@ -1,0 +1,97 @@
+//! Rules for outgoing frames: lease renewals from the agent, source MAC masking, and guards for the VIPs.
+
+use super::{EGRESS, ND_ANNOUNCING, Plan, VIPS4, VIPS6, drop, rule};
+use crate::model::*;
+
+/// Run after the chains of other software, so that their changes are masked too.
+pub(super) const EGRESS_PRIORITY: i32 = 500;
+
+/// Link-layer address in the first option of a neighbour advertisement (RFC 4861, 4.6.1), after 2 bytes of type and
+/// length.
+pub(super) const ND_LINK_ADDRESS: RawField = RawField { base: Base::Network, offset: 66, len: 6 };
+
+impl Plan<'_> {
+    pub(super) fn egress(&self) -> Chain {
+        let cluster_mac = Value::Mac(self.wanted.cluster_mac);
+        let mut rules = vec![self.renewal()];
+        rules.extend(self.advertise_multicast_mac());
+        if !self.vips4.is_empty() {
+            rules.push(rule(
+                "Guard: never announce a VIP with this host's own MAC address.",
+                "guard: wrong MAC announced",
+                vec![
+                    Statement::In(Expr::Field(Field::ArpSaddrIp), VIPS4.into()),
+                    Statement::Compare(Expr::Field(Field::ArpSaddrEther), Op::Ne, cluster_mac.clone()),
+                    Statement::Counter,
+                    drop(),
+                ],
+            ));
+        }
+        if !self.vips6.is_empty() {
+            rules.push(rule(
+                "The same guard for neighbour discovery, which has the link-layer address in its first \
+                 option.",
+                "guard: wrong MAC announced",
+                vec![
+                    Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()),
+                    Statement::In(Expr::Field(Field::Ip6Saddr), VIPS6.into()),
+                    Statement::Compare(
+                        Expr::Raw(ND_LINK_ADDRESS),
+                        Op::Ne,
+                        Value::Raw(self.wanted.cluster_mac.0.to_vec()),
+                    ),
+                    Statement::Counter,
+                    drop(),
+                ],
+            ));
+        }
+        rules.push(self.mask_rule(
+            "Rewrite the source: a frame from the cluster MAC would teach the switch a port for it.",
+        ));
+        Chain {
+            name: EGRESS.into(),
+            hook: Some(Hook {
+                place: HookPoint::Egress(self.wanted.interface.clone()),
+                priority: EGRESS_PRIORITY,
+            }),
+            comment: "every frame out: the switch must not learn the shared MAC".into(),
+            why: "Every frame that the service interface sends, after all other chains.".into(),
+            rules,
+        }
+    }
+
+    /// Builds a second masking chain, attached to the macvlan interface. On Linux 6.18 (but not 6.12) chains are bound
+    /// to interface names, so renaming the service interface detaches the main masking chain until the agent recreates
+    /// it.
+    pub(super) fn mask(&self) -> Option<Chain> {
+        self.wanted.second_mask.then(|| Chain {
+            name: "mask".into(),
+            hook: Some(Hook {
+                place: HookPoint::Egress(self.wanted.macvlan.clone()),
+                priority: EGRESS_PRIORITY,
+            }),
+            comment: "every frame out of the shared device: masked whatever the service device is called"
+                .into(),
+            why: "Every frame that the macvlan interface sends, before it reaches the service interface."
+                .into(),
+            rules: self
+                .advertise_multicast_mac()
+                .into_iter()
+                .chain([
+                    self.mask_rule("Rewrite the source here too, in case the service interface is renamed.")
+                ])
+                .collect(),
+        })
+    }
+
+    fn mask_rule(&self, why: &str) -> Rule {
+        rule(
+            why,
+            "mask the shared MAC",
+            vec![
+                Statement::Compare(Expr::Field(Field::EtherSaddr), Op::Eq, Value::Mac(self.shared_mac())),
+                Statement::SetMac(Field::EtherSaddr, self.wanted.interface_mac),
+            ],
+        )
+    }
+}

@@ -1,0 +1,492 @@
+//! Generates a host's rules from its desired state.
+//!
+//! This is the only module that knows why each rule exists. It is a pure function: the same [`DesiredState`] always yields
+//! the same [`Ruleset`], and nothing is read from the machine. docs/ruleset.md and docs/internals/ruleset-details.md
+//! explain the result.
+
+mod addresses;
+mod bridge;
+mod direct;
+mod egress;
+mod fields;
+mod forward;
+mod gateway;
+mod hairpin;
+pub(crate) mod lease;
+pub(crate) mod local_clients;
+mod lookup;
+mod marks;
+mod misdirected;
+mod multicast;
+mod nat;
+mod other_interfaces;
+mod peer_directors;
+mod persistent;
+mod port_services;
+mod ports;
+mod probes;
+mod remote_connections;
+mod resumption;
+mod routed;
+mod server_replies;
+mod service;
+mod sets;
+mod slice_state;
+mod tracking;
+mod untranslated;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
+
+pub use self::direct::ForwardedConnection;
+pub(crate) use self::direct::{connection, connection_key};
+use self::fields::Client;
+pub(crate) use self::forward::{
+    CONNECTIONS4, CONNECTIONS6, INHERITED4, INHERITED6, MORE_CONNECTIONS4, MORE_CONNECTIONS6,
+};
+pub use self::forward::{FORWARD_SLOTS, Forward, Forwarding, RealServer, ServerLocation, ServerTraffic};
+pub use self::gateway::{Gateway, gateway_mac};
+pub use self::lease::{Lease, Token};
+pub use self::local_clients::{CHECKS_GROUP, LOCAL_PRIORITY};
+pub(crate) use self::misdirected::MISDIRECTED;
+pub use self::multicast::{joined_group, macvlan_mac};
+pub use self::other_interfaces::MAX_INTERNAL_INTERFACES;
+pub use self::peer_directors::director_source_mac;
+pub use self::persistent::Persistence;
+pub use self::probes::Probes;
+pub(crate) use self::probes::{HOSTS, PROBE_RETENTION, PROBE_SETS};
+pub use self::remote_connections::MAX_REMOTE_CONNECTIONS;
+pub(crate) use self::remote_connections::{REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6};
+pub(crate) use self::routed::TRANSIT;
+pub use self::service::{Affinity, Service, SliceState};
+pub(crate) use self::service::{RELAYS, SLICES, kind_and_service};
+pub use self::sets::RELAYED_RETENTION;
+use crate::model::*;
+
+/// Set of the times at which packets are accepted.
+pub const LEASE: &str = "lease";
+/// Chain that accepts packets while the lease is valid.
+pub const LEASED: &str = "leased";
+/// Chain that every outgoing frame traverses.
+pub(crate) const EGRESS: &str = "egress";
+
+/// Chain that returns while the lease is valid, and otherwise drops the packet.
+const FENCE: &str = "fence";
+/// Chain that delivers accepted packets to the host.
+pub(crate) const DELIVERED: &str = "delivered";
+/// Chains for slices in the other slice states.
+const SHARED: &str = "shared";
+const SUCCESSOR: &str = "heir";
+const TAKING: &str = "taking";
+const MOVING: &str = "moving";
+const RELAYING: &str = "relaying";
+const INCOMING: &str = "incoming";
+
+const VIPS4: &str = "vips4";
+const VIPS4_RAW: &str = "vips4_raw";
+const VIPS6: &str = "vips6";
+const TARGETS6: &str = "targets6";
+const ICMP_ERRORS: &str = "icmp_errors";
+const ND_ANNOUNCING: &str = "nd_announcing";
+const PORTS: &str = "ports";
+const WITH_PORTS: &str = "with_ports";
+const QUOTED4: &str = "quoted4";
+const QUOTED6: &str = "quoted6";
+const ARRIVED_EARLY: &str = "came_early";
+const ARRIVED_FLOODED: &str = "came_flooded";
+const ARRIVED_RELAYED: &str = "came_relayed";
+
+/// Packet type of frames sent to the interface's own MAC address (linux/if_packet.h).
+const PACKET_HOST: Value = Value::Named(0, "host");
+const IPPROTO_ICMPV6: Value = Value::Named(58, "ipv6-icmp");
+const ND_SOLICIT: Value = Value::Named(135, "nd-neighbor-solicit");
+/// ICMPv6 types below 128 are errors, and the rest are informational (RFC 4443, 2.1). Type 128 is the echo request.
+const FIRST_ICMPV6_INFORMATIONAL: Value = Value::Named(128, "echo-request");
+
+/// Desired state of a host's kernel.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DesiredState {
+    /// Name of the tables. This is [`TABLE`], except that each additional agent on a host has its own name.
+    pub table: &'static str,
+    /// The service interface, on which frames for the VIPs arrive.
+    pub interface: String,
+    /// The service interface's own MAC address, used as the source of outgoing frames.
+    pub interface_mac: MacAddr,
+    /// Indexes of the interfaces to which rules send frames.
+    pub indexes: Indexes,
+    /// The macvlan interface that holds the VIPs.
+    pub macvlan: String,
+    /// Whether the macvlan interface also gets a source MAC masking chain. If so, it must exist, like the service
+    /// interface.
+    pub second_mask: bool,
+    /// The MAC address that neighbours send to. If it is a multicast address, the macvlan interface has a different one
+    /// ([`macvlan_mac`]).
+    pub cluster_mac: MacAddr,
+    /// The VIPs. Order and duplicates do not matter.
+    pub vips: Vec<IpAddr>,
+    /// Prefix lengths of the VIPs whose subnets get a route through the service interface. The rules do not depend on them.
+    pub prefixes: BTreeMap<IpAddr, u8>,
+    /// Whether clients use the VIPs as their router. If so, packets for other destinations are also assigned to a slice
+    /// by client.
+    pub router: bool,
+    /// Number of slices of the client hash space.
+    pub slices: u32,
+    /// Seed of the hash.
+    pub seed: u32,
+    /// The services and the states of their slices.
+    pub services: Vec<Service>,
+    /// Services that are forwarded to real servers. All others are served locally.
+    pub forwards: Vec<Forward>,
+    /// Number of TCP connections per IP version whose real server can be stored, for direct routing
+    /// ([`Forwarding::Direct`]).
+    pub connections: u32,
+    /// Gateway for replies from real servers that see the client's address.
+    pub gateway: Option<Gateway>,
+    /// Whether other hosts use this host as a real server for the clients in their slices ([`ServerLocation::Director`]).
+    /// Ignored unless a service uses [`Forwarding::Direct`].
+    pub serves_directors: bool,
+    /// Addresses of the fake clients that the agent uses to probe real servers. Replies to them are dropped on this
+    /// host.
+    pub test_clients: BTreeSet<IpAddr>,
+    /// Addresses and TCP ports of clients whose connections are on other hosts, so that [`SliceState::Successor`] does not
+    /// reset them. There must be at most [`MAX_REMOTE_CONNECTIONS`] per IP version, or the kernel rejects the whole transaction.
+    /// Entries are ignored if their IP version has no VIP, or if no service is tracked.
+    pub remote_connections: BTreeSet<(IpAddr, u16)>,
+    /// Whether slices were moving a moment ago. The chain after conntrack normally exists only while slices are moving,
+    /// and this keeps it in place for packets that are still on their way to it.
+    pub just_moved: bool,
+    /// Indexes of internal interfaces, which lead only to this host's own containers and similar. Clients on them may
+    /// use the VIPs regardless of their slice.
+    pub internal_interfaces: BTreeSet<u32>,
+    /// This host's gossip address and port, which are exempt from connection tracking.
+    pub gossip: Option<SocketAddr>,
+    /// The delivery probes from other hosts to let through, or `None` if there are no probes.
+    pub probes: Option<Probes>,
+    /// Time for which packets are accepted or relayed. `None` means that none are.
+    pub lease: Option<Lease>,
+    /// Maximum lease duration. The kernel keeps each renewal for this long, and leases are divided into quanta of at
+    /// most a sixteenth of it.
+    pub longest_lease: Duration,
+    /// Secret that identifies a frame from this host as a lease renewal.
+    pub token: Token,
+}
+
+/// Interface indexes, which are known only on the host itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Indexes {
+    /// The service interface.
+    pub interface: u32,
+    /// The macvlan interface that holds the VIPs, if the service interface is a bridge or a VLAN on one.
+    pub macvlan_on_bridge: Option<u32>,
+}
+
+impl DesiredState {
+    /// Whether any slice of a service with connection tracking is moving.
+    pub fn moves_connections(&self) -> bool {
+        let rests = |state: &SliceState| matches!(state, SliceState::Own | SliceState::Foreign);
+        self.services.iter().any(|service| service.tracked && !service.slices.values().all(rests))
+    }
+}
+
+/// Generates the rules for a desired state.
+pub fn ruleset(wanted: &DesiredState) -> Ruleset {
+    let plan = Plan::new(wanted);
+    let mut tables = vec![Table {
+        family: Family::Netdev,
+        name: wanted.table.into(),
+        comment:
+            "onemac: one MAC address, one IP address, many hosts. Made by the agent; see docs/ruleset.md"
+                .into(),
+        sets: plan.sets(),
+        chains: plan.chains(),
+    }];
+    tables.push(plan.inet_table());
+    tables.extend(plan.arp_table());
+    Ruleset { tables }
+}
+
+/// Returns the set edits needed to get from `from` to `to`. The first group updates the connections on other hosts, the
+/// probing hosts, and the lease if `to` has one. Each further group updates the slices of one service.
+///
+/// If a service exists in only one of the states, its name is returned as the error, because different services need
+/// different tables.
+pub(crate) fn edits(from: &DesiredState, to: &DesiredState) -> Result<Vec<Vec<Edit>>, String> {
+    if let Some(gone) =
+        from.services.iter().find(|old| !to.services.iter().any(|new| old.has_same_rules(new)))
+    {
+        return Err(gone.name.clone());
+    }
+    let lease = to.lease.map(|lease| lease::edit(Some(lease), to.longest_lease));
+    let mut edits: Vec<Vec<Edit>> =
+        vec![remote_connections::edits(from, to).chain(probes::edit(from, to)).chain(lease).collect()];
+    for new in &to.services {
+        let old = from.services.iter().find(|old| old.has_same_rules(new)).ok_or_else(|| new.name.clone())?;
+        if old.slices != new.slices {
+            edits.push(service::edits(old, new).into_iter().chain(gateway::edit(to, old, new)).collect());
+        }
+    }
+    edits.iter_mut().for_each(|edits| edits.retain(|edit| !edit.is_empty()));
+    Ok(edits)
+}
+
+/// Returns the temporary inet chains to add or remove to get from `from` to `to`. They exist only while needed, because
+/// each chain adds a cost to every packet on the host.
+pub(crate) fn chain_edits(from: &DesiredState, to: &DesiredState) -> Vec<ChainEdit> {
+    let [from, to] = [from, to].map(Plan::new).map(|plan| [plan.probe_trace_chain(), plan.connections()]);
+    let edit = |chains| match chains {
+        (None, Some(new)) => Some(ChainEdit::Add(new)),
+        (Some(Chain { name, .. }), None) => Some(ChainEdit::Remove(name)),
+        _ => None,
+    };
+    from.into_iter().zip(to).filter_map(edit).collect()
+}
+
+/// A [`DesiredState`] with its VIPs split by IP version.
+struct Plan<'a> {
+    wanted: &'a DesiredState,
+    vips4: BTreeSet<Ipv4Addr>,
+    vips6: BTreeSet<Ipv6Addr>,
+    /// Whether any service uses connection tracking.
+    tracked: bool,
+    /// The catch-all service, which handles packets that match no other service.
+    rest: Service,
+}
+
+impl<'a> Plan<'a> {
+    fn new(wanted: &'a DesiredState) -> Self {
+        let tracked = wanted.services.iter().any(|s| s.tracked);
+        let rest = wanted.services.iter().find(|s| s.ports.is_none());
+        // Without a catch-all service, packets that match no service are treated as foreign.
+        let rest = rest.cloned().unwrap_or_else(|| Service::catch_all("default", false));
+        let mut plan = Self { wanted, vips4: BTreeSet::new(), vips6: BTreeSet::new(), tracked, rest };
+        for vip in &wanted.vips {
+            match vip {
+                IpAddr::V4(v4) => plan.vips4.insert(*v4),
+                IpAddr::V6(v6) => plan.vips6.insert(*v6),
+            };
+        }
+        plan
+    }
+
+    fn chains(&self) -> Vec<Chain> {
+        let mut chains = vec![self.ingress()];
+        if !self.vips4.is_empty() {
+            chains.push(self.vip4());
+            chains.push(self.arp_request_chain());
+        }
+        if !self.vips6.is_empty() {
+            chains.push(self.vip6());
+        }
+        chains.extend(self.routed());
+        chains.extend(self.address_chains());
+        chains.extend(self.port_chains());
+        chains.extend(self.services());
+        chains.extend(self.slice_states());
+        chains.extend(self.gateway_chains());
+        chains.extend(self.reentered());
+        chains.extend(self.hairpin_chains());
+        chains.push(self.egress());
+        chains.extend(self.mask());
+        chains
+    }
+
+    /// Returns all services, including the catch-all service.
+    fn all(&self) -> impl Iterator<Item = &Service> {
+        self.by_port().chain([&self.rest])
+    }
+
+    /// Returns the services that are limited to specific ports.
+    fn by_port(&self) -> impl Iterator<Item = &Service> {
+        self.wanted.services.iter().filter(|service| service.ports.is_some())
+    }
+
+    /// Builds the expression that hashes a client to its slice.
+    fn slice_of(&self, client: HashInput) -> Expr {
+        Expr::Jhash { of: client, modulus: self.wanted.slices, seed: self.wanted.seed }
+    }
+
+    /// Builds the statements that hash the client address of matching packets and look up the slice's verdict in the
+    /// catch-all service.
+    fn slice_lookup(&self, matching: Vec<Statement>, client: Client) -> Vec<Statement> {
+        self.slice_lookup_for(&self.rest, matching, client.by_address(self.rest.affinity))
+    }
+
+    /// Like `judge`, but for any service. The counter adds a cost to rejected packets, so it is the only counter on
+    /// their path.
+    fn slice_lookup_for(
+        &self,
+        service: &Service,
+        mut matching: Vec<Statement>,
+        of: HashInput,
+    ) -> Vec<Statement> {
+        matching.extend([Statement::Counter, Statement::Vmap(self.slice_of(of), service.slices_map())]);
+        matching
+    }
+}
+
+/// Returns the final rule of every slice lookup, which drops slices that are missing from the map.
+pub(super) fn drop_unmapped_slice() -> Rule {
+    rule(
+        "Drop packets of a slice that is missing from the map, so that it never has two owners.",
+        "guard: slice is not in the map",
+        vec![Statement::Counter, drop()],
+    )
+}
+
+fn chain(name: &str, comment: &str, why: &str, rules: Vec<Rule>) -> Chain {
+    Chain { name: name.into(), hook: None, comment: comment.into(), why: why.into(), rules }
+}
+
+fn hooked(name: &str, hook: Hook, comment: &str, why: &str, rules: Vec<Rule>) -> Chain {
+    Chain { hook: Some(hook), ..chain(name, comment, why, rules) }
+}
+
+fn rule(why: &str, comment: &str, statements: Vec<Statement>) -> Rule {
+    let comment = (!comment.is_empty()).then(|| comment.to_owned());
+    Rule { why: why.into(), comment, statements }
+}
+
+fn accept() -> Statement {
+    Statement::Verdict(Verdict::Accept)
+}
+
+fn drop() -> Statement {
+    Statement::Verdict(Verdict::Drop)
+}
+
+fn goto(chain: &str) -> Statement {
+    Statement::Verdict(Verdict::Goto(chain.into()))
+}
+
+fn jump(chain: &str) -> Statement {
+    Statement::Verdict(Verdict::Jump(chain.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    pub(super) fn wanted() -> DesiredState {
+        DesiredState {
+            table: TABLE,
+            interface: "eth0".into(),
+            interface_mac: MacAddr([2, 0, 0, 0, 0, 1]),
+            indexes: Default::default(),
+            prefixes: Default::default(),
+            macvlan: "onemac0".into(),
+            second_mask: false,
+            cluster_mac: MacAddr([2, 0xbf, 192, 0, 2, 53]),
+            vips: vec!["192.0.2.53".parse().unwrap()],
+            router: false,
+            slices: 16,
+            seed: 7,
+            services: vec![Service::catch_all("default", true).owning([1, 2])],
+            forwards: Vec::new(),
+            connections: 0,
+            gateway: None,
+            serves_directors: false,
+            test_clients: BTreeSet::new(),
+            remote_connections: BTreeSet::new(),
+            just_moved: false,
+            internal_interfaces: BTreeSet::new(),
+            gossip: None,
+            probes: Some(Probes { port: 7946, hosts: [MacAddr([2, 0, 0, 0, 0, 2])].into(), traced: true }),
+            lease: None,
+            longest_lease: Duration::from_millis(800),
+            token: Token::default(),
+        }
+    }
+
+    #[test]
+    fn ignores_vip_order_and_duplicates() {
+        let vips = |text: &str| text.split(' ').map(|a| a.parse().unwrap()).collect();
+        let one = DesiredState { vips: vips("192.0.2.2 2001:db8::1 192.0.2.1"), ..wanted() };
+        let other = DesiredState { vips: vips("192.0.2.1 192.0.2.2 192.0.2.1 2001:db8::1"), ..wanted() };
+        assert_eq!(ruleset(&one), ruleset(&other));
+    }
+
+    #[test]
+    fn comments_fit_nft_length_limit() {
+        let vips = vec!["192.0.2.1".parse().unwrap(), "2001:db8::1".parse().unwrap()];
+        let rules = ruleset(&DesiredState { vips, ..wanted() });
+        for table in &rules.tables {
+            let comments = std::iter::once(&table.comment)
+                .chain(table.sets.iter().map(|s| &s.comment))
+                .chain(table.chains.iter().map(|c| &c.comment))
+                .chain(table.chains.iter().flat_map(|c| &c.rules).filter_map(|r| r.comment.as_ref()));
+            for comment in comments {
+                assert!(comment.len() < 128 && !comment.contains('"'), "{comment}");
+            }
+        }
+    }
+
+    #[test]
+    fn all_referenced_sets_and_chains_exist() {
+        for vips in ["192.0.2.1", "2001:db8::1", "192.0.2.1 2001:db8::1"] {
+            for tracked in [true, false] {
+                let vips = vips.split(' ').map(|a| a.parse().unwrap()).collect();
+                let services = vec![Service::catch_all("default", tracked)];
+                let rules = ruleset(&DesiredState { vips, services, ..wanted() });
+                rules.tables.iter().for_each(names_exist);
+            }
+        }
+    }
+
+    fn names_exist(table: &Table) {
+        let verdicts = table.sets.iter().flat_map(|s| &s.elements).filter_map(|e| match &e.data {
+            Some(Data::Verdict(verdict)) => Some(Statement::Verdict(verdict.clone())),
+            _ => None,
+        });
+        let rules = table.chains.iter().flat_map(|c| &c.rules).flat_map(|r| r.statements.clone());
+        for statement in verdicts.chain(rules) {
+            match &statement {
+                Statement::In(_, set)
+                | Statement::Vmap(_, set)
+                | Statement::Add(set, _)
+                | Statement::Update(set, _)
+                | Statement::SetMacFrom(_, _, set)
+                | Statement::SetMarkFromMap(_, set)
+                | Statement::UpdateMap(set, ..)
+                | Statement::DeleteFromMap(set, ..) => {
+                    assert!(table.set(set).is_some(), "no set {set}");
+                }
+                Statement::Verdict(verdict) => {
+                    let there = verdict.chain().is_none_or(|chain| table.chain(chain).is_some());
+                    assert!(there, "no chain for {verdict:?}");
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Probes must not make it more expensive to reject a client's packet.
+    #[test]
+    fn delivery_probes_do_not_change_the_fast_path() {
+        let vips: Vec<IpAddr> = vec!["192.0.2.1".parse().unwrap(), "2001:db8::1".parse().unwrap()];
+        let ingress = |probes| {
+            let rules = ruleset(&DesiredState { probes, vips: vips.clone(), ..wanted() });
+            rules.tables[0].chain("ingress").unwrap().rules.clone()
+        };
+        assert_eq!(ingress(None), ingress(wanted().probes));
+    }
+
+    /// The kernel loads conntrack as soon as any rule uses it.
+    #[test]
+    fn untracked_services_do_not_use_conntrack() {
+        let services = vec![Service::catch_all("default", false)];
+        let rules = ruleset(&DesiredState { services, ..wanted() });
+        let families: Vec<Family> = rules.tables.iter().map(|t| t.family).collect();
+        assert_eq!(families, [Family::Netdev, Family::Inet, Family::Arp]);
+        let chains = rules.tables.iter().flat_map(|t| &t.chains);
+        let statements: Vec<&Statement> = chains.flat_map(|c| &c.rules).flat_map(|r| &r.statements).collect();
+        let asks = |s: &&Statement| {
+            matches!(s, Statement::CtEstablished | Statement::Assured | Statement::TcpNotSyn)
+        };
+        assert!(!statements.iter().any(asks), "{statements:#?}");
+        // The only frames exempted from the host's own connection tracking are those that another bridge forwards.
+        assert_eq!(statements.iter().filter(|s| ***s == Statement::NoTrack).count(), 1);
+    }
+}

@@ -1,0 +1,170 @@
+//! Rules for a multicast cluster MAC (link modes `multicast` and `igmp`).
+//!
+//! A multicast address cannot be assigned to an interface or used as the source of a frame. The macvlan interface
+//! therefore has a different address, which never leaves the host. As a source address it is masked like any shared MAC
+//! address, and in ARP and neighbour discovery messages it is replaced with the cluster MAC. A unicast cluster MAC
+//! needs none of these rules.
+
+use std::net::Ipv4Addr;
+
+use super::{
+    ND_ANNOUNCING, Plan, accept, drop,
+    egress::ND_LINK_ADDRESS,
+    fields::{IP, IP4_DADDR},
+    rule,
+};
+use crate::model::*;
+
+/// First two bytes of the macvlan interface's MAC address, which make it a locally administered unicast address.
+const FIRST: u16 = 0x02bf;
+/// First half of the MAC address of an IPv4 multicast group. The second half is derived from the group address (RFC
+/// 1112, 6.4).
+const IPV4_MULTICAST_PREFIX: [u8; 3] = [0x01, 0x00, 0x5e];
+
+/// The first four bits of an IPv4 multicast address.
+const MULTICAST: Expr = Expr::Bits(RawField { base: Base::Network, offset: 16, len: 2 }, 0xf000);
+/// [`ND_LINK_ADDRESS`] relative to the transport header, for writing. Linux 7.3 skips writes that are relative to the
+/// network header and extend past its end.
+const ND_LINK_ADDRESS_IN_MESSAGE: RawField = RawField { base: Base::Transport, offset: 26, len: 6 };
+const IGMP: Value = Value::Named(2, "igmp");
+const IGMP_TYPE: RawField = RawField { base: Base::Transport, offset: 0, len: 1 };
+/// IGMP type of both general and group-specific queries (RFC 3376, 4).
+const IGMP_QUERY: u8 = 0x11;
+
+/// Returns the MAC address of the interface that holds the VIPs. This is the cluster MAC unless that is a multicast
+/// address.
+///
+/// For a multicast address, it is a unicast address whose 16-bit words have the same sum, so that a neighbour
+/// advertisement has the same checksum with either. This is needed because the rules can rewrite bytes but cannot
+/// update the ICMPv6 checksum.
+pub fn macvlan_mac(cluster: MacAddr) -> MacAddr {
+    if !cluster.is_multicast() {
+        return cluster;
+    }
+    let [a, b, c, d, e, f] = cluster.0;
+    let word = |high, low| u32::from(u16::from_be_bytes([high, low]));
+    // The Internet checksum is a sum modulo 0xffff.
+    let last = (word(a, b) + word(e, f) + 0xffff - u32::from(FIRST)) % 0xffff;
+    let [[a, b], [e, f]] = [FIRST.to_be_bytes(), (last as u16).to_be_bytes()];
+    MacAddr([a, b, c, d, e, f])
+}
+
+/// Returns the IPv4 multicast group that hosts join so that switches send them the frames for this cluster MAC, or
+/// `None` if it is not an IPv4 multicast MAC address. Of the 32 groups that map to the address, this picks the one in
+/// the administratively scoped range (RFC 2365).
+pub fn joined_group(cluster: MacAddr) -> Option<Ipv4Addr> {
+    let [a, b, c, d, e, f] = cluster.0;
+    ([a, b, c] == IPV4_MULTICAST_PREFIX && d < 0x80).then(|| Ipv4Addr::new(239, d | 0x80, e, f))
+}
+
+impl Plan<'_> {
+    /// Returns the MAC address of the macvlan interface.
+    pub(super) fn shared_mac(&self) -> MacAddr {
+        macvlan_mac(self.wanted.cluster_mac)
+    }
+
+    fn is_group(&self) -> bool {
+        self.wanted.cluster_mac.is_multicast()
+    }
+
+    /// Returns the egress rules that advertise the multicast address, so that neighbours send to it.
+    pub(super) fn advertise_multicast_mac(&self) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        if !self.is_group() {
+            return rules;
+        }
+        let (group, own) = (self.wanted.cluster_mac, self.shared_mac());
+        if !self.vips4.is_empty() {
+            let sender = Field::ArpSaddrEther;
+            rules.push(rule(
+                "Announce the multicast address, which no interface can have as its own.",
+                "announce the shared MAC",
+                vec![
+                    Statement::Compare(Expr::Field(sender), Op::Eq, Value::Mac(own)),
+                    Statement::SetMac(sender, group),
+                ],
+            ));
+        }
+        if !self.vips6.is_empty() {
+            rules.push(rule(
+                "The same for neighbour discovery. Both addresses have the same checksum.",
+                "announce the shared MAC",
+                vec![
+                    Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()),
+                    Statement::Compare(Expr::Raw(ND_LINK_ADDRESS), Op::Eq, Value::Raw(own.0.to_vec())),
+                    Statement::SetRaw(ND_LINK_ADDRESS_IN_MESSAGE, group.0.to_vec()),
+                ],
+            ));
+        }
+        rules
+    }
+
+    /// Returns the ingress rules for packets that have the cluster MAC but are addressed to an IPv4 multicast group
+    /// instead of a VIP.
+    pub(super) fn multicast_ingress_rules(&self) -> Vec<Rule> {
+        let Some(group) = joined_group(self.wanted.cluster_mac) else { return Vec::new() };
+        let is_ip = || Statement::Compare(Expr::Protocol, Op::Eq, IP);
+        let to = |op| Statement::Compare(Expr::Raw(IP4_DADDR), op, Value::Raw(group.octets().to_vec()));
+        vec![
+            rule(
+                "The kernel answers IGMP queries.",
+                "a querier asks",
+                vec![
+                    is_ip(),
+                    to(Op::Eq),
+                    Statement::Compare(Expr::L4Proto, Op::Eq, IGMP),
+                    Statement::Compare(Expr::Raw(IGMP_TYPE), Op::Eq, Value::Raw(vec![IGMP_QUERY])),
+                    accept(),
+                ],
+            ),
+            rule(
+                "Drop other hosts' IGMP reports. They would suppress this host's report, and its port would \
+                 get no traffic.",
+                "reports of other hosts",
+                vec![is_ip(), to(Op::Eq), drop()],
+            ),
+            rule(
+                "Other groups have the same MAC address, and this host may be in one of them.",
+                "another group",
+                vec![is_ip(), Statement::Compare(MULTICAST, Op::Eq, Value::Number2(0xe000)), accept()],
+            ),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Computes the RFC 1071 checksum.
+    fn sum(mac: MacAddr) -> u32 {
+        let words = mac.0.chunks(2).map(|word| u32::from(word[0]) << 8 | u32::from(word[1]));
+        words.sum::<u32>() % 0xffff
+    }
+
+    #[test]
+    fn macvlan_mac_has_same_checksum_as_multicast_mac() {
+        for group in [
+            [0x03, 0xbf, 192, 0, 2, 53],
+            [0x03, 0xbf, 255, 255, 255, 255],
+            [0x03, 0, 0, 0, 0, 0],
+            [0x01, 0, 0x5e, 0x7f, 2, 53],
+            [0x01, 0, 0x5e, 0x7f, 0, 0],
+            [0x01, 0, 0x5e, 0x7f, 255, 255],
+        ] {
+            let device = macvlan_mac(MacAddr(group));
+            assert!(!device.is_multicast() && device.0[0] & 2 != 0, "{device}");
+            assert_eq!(sum(device), sum(MacAddr(group)), "{device}");
+        }
+        let unicast = MacAddr([0x02, 0xbf, 192, 0, 2, 53]);
+        assert_eq!(macvlan_mac(unicast), unicast);
+    }
+
+    #[test]
+    fn joins_group_only_for_ipv4_multicast_mac() {
+        let group = joined_group(MacAddr([0x01, 0, 0x5e, 0x7f, 2, 53]));
+        assert_eq!(group, Some(Ipv4Addr::new(239, 255, 2, 53)));
+        assert_eq!(joined_group(MacAddr([0x03, 0xbf, 192, 0, 2, 53])), None);
+        assert_eq!(joined_group(MacAddr([0x02, 0xbf, 192, 0, 2, 53])), None);
+    }
+}

@@ -1,0 +1,244 @@
+//! Drops packets and ARP requests for the VIPs that arrive on an interface other than the service interface, because
+//! they have bypassed the slice and lease checks.
+
+use std::net::IpAddr;
+
+use super::{
+    ND_SOLICIT, Plan, VIPS4, VIPS6, accept, chain, drop, goto, hairpin::LOOPBACK, hooked, rule, sets::fixed,
+    tracking::RAW,
+};
+use crate::model::*;
+
+/// Name of the set of internal interfaces, which lead only to this host's own containers, VMs and similar.
+pub(crate) const INTERNAL_INTERFACES: &str = "inside";
+/// Maximum number of internal interfaces. Any further ones remain blocked.
+pub const MAX_INTERNAL_INTERFACES: usize = 1024;
+const OTHER_INTERFACE: &str = "other_device";
+const ND_ADVERT: Value = Value::Named(136, "nd-neighbor-advert");
+
+impl Plan<'_> {
+    /// Builds the inet table, which packets reach after the per-interface chains.
+    pub(super) fn inet_table(&self) -> Table {
+        let mut sets = self.vip_set_copies();
+        sets.push(Set {
+            name: INTERNAL_INTERFACES.into(),
+            key: KeyType::InterfaceIndex,
+            // Use a fixed size. The elements change with the host's interfaces, and resizing a set means recreating it.
+            size: Some(MAX_INTERNAL_INTERFACES as u32),
+            timeout: Timeout::Never,
+            data: None,
+            filled: ElementSource::ByCommits,
+            comment: "devices of this host's own containers and the like; the agent keeps it".into(),
+            why: "Interfaces of local containers, VMs and VPN peers, which cannot reach other hosts \
+                 directly."
+                .into(),
+            elements: self.internal_interfaces(),
+        });
+        sets.extend(self.probe_sets("to the input rules"));
+        sets.extend(self.untracked_set());
+        sets.extend(self.service_vip_sets());
+        sets.extend(self.marking_sets());
+        sets.extend(self.nat_sets());
+        sets.extend(self.untranslated_sets());
+        sets.extend(self.local_client_sets());
+        let mut chains = vec![
+            hooked(
+                "arrival",
+                Hook { place: HookPoint::Prerouting, priority: RAW },
+                "the shared addresses are served on one device only",
+                "Before conntrack: exempt packets from tracking, and check their input interface.",
+                self.untracked_in().into_iter().chain(self.input_interface_checks()).collect(),
+            ),
+            chain(
+                OTHER_INTERFACE,
+                "for a shared address, not judged by slice and lease",
+                "Packets for a VIP that arrive on another interface, where other hosts may receive them \
+                 too.",
+                self.other_interface_rules(),
+            ),
+        ];
+        chains.extend(self.probe_trace_chain());
+        chains.extend(self.connections());
+        chains.extend(self.tracked.then(|| self.known_connections_chain()));
+        chains.extend(self.untracked_out());
+        chains.extend(self.untracked_local());
+        chains.extend(self.marking());
+        chains.extend(self.known_replies_chain());
+        chains.extend(self.nat_chains());
+        chains.extend(self.server_originated_chain());
+        chains.extend(self.untranslated());
+        chains.extend(self.local_client_chains());
+        chains.extend(self.early_pass());
+        Table {
+            family: Family::Inet,
+            name: self.wanted.table.into(),
+            comment: "onemac: what comes by other devices, and connections that survive; see docs/ruleset.md"
+                .into(),
+            sets,
+            chains,
+        }
+    }
+
+    fn macvlan_name(&self) -> Value {
+        Value::Name(self.wanted.macvlan.clone())
+    }
+
+    fn other_interface_rules(&self) -> Vec<Rule> {
+        let mut rules = vec![rule(
+            "Local clients and health checks.",
+            "",
+            vec![is(Expr::InputName, Value::Name(LOOPBACK.into())), accept()],
+        )];
+        if !self.vips6.is_empty() {
+            rules.extend([ND_SOLICIT, ND_ADVERT].map(|kind| {
+                rule(
+                    "Neighbour discovery has passed the ingress chain on its way to the macvlan interface.",
+                    "",
+                    vec![
+                        is(Expr::InputName, self.macvlan_name()),
+                        is(Expr::Field(Field::Icmpv6Type), kind),
+                        accept(),
+                    ],
+                )
+            }));
+        }
+        rules.extend(self.on_other_bridge());
+        rules.extend(self.server_access_rules());
+        let is_own = [
+            Statement::In(Expr::InputInterface, INTERNAL_INTERFACES.into()),
+            is(Expr::ReversePath, Value::Exists),
+        ];
+        rules.extend(self.single_writer_container_rules(&is_own));
+        rules.extend([
+            rule(
+                "Local containers, if the reply is routed through the same interface.",
+                "own containers",
+                is_own.into_iter().chain([accept()]).collect(),
+            ),
+            rule(
+                "Any other interface may lead to a network on which several hosts receive the packet.",
+                "by another device",
+                vec![Statement::Counter, drop()],
+            ),
+        ]);
+        rules
+    }
+
+    /// Builds the ARP table. No other family can filter ARP on all interfaces.
+    pub(super) fn arp_table(&self) -> Option<Table> {
+        if self.vips4.is_empty() {
+            return None;
+        }
+        let about_vips = || Statement::In(Expr::Field(Field::ArpDaddrIp), VIPS4.into());
+        let asked = vec![
+            rule(
+                "Only the macvlan interface answers ARP requests for a VIP.",
+                "",
+                vec![is(Expr::InputName, Value::Name(self.wanted.interface.clone())), about_vips(), drop()],
+            ),
+            rule(
+                "No other interface may answer for a VIP.",
+                "by another device",
+                vec![
+                    Statement::Compare(Expr::InputName, Op::Ne, self.macvlan_name()),
+                    about_vips(),
+                    Statement::Counter,
+                    drop(),
+                ],
+            ),
+        ];
+        let said = vec![rule(
+            "Guard: no interface may announce a VIP with another MAC address.",
+            "guard: wrong MAC announced",
+            vec![
+                Statement::In(Expr::Field(Field::ArpSaddrIp), VIPS4.into()),
+                Statement::Compare(Expr::Field(Field::ArpSaddrEther), Op::Ne, Value::Mac(self.shared_mac())),
+                Statement::Counter,
+                drop(),
+            ],
+        )];
+        Some(Table {
+            family: Family::Arp,
+            name: self.wanted.table.into(),
+            comment: "onemac: one device alone speaks for the shared addresses; see docs/ruleset.md".into(),
+            sets: self.vip_set_copies().into_iter().filter(|set| set.name == VIPS4).collect(),
+            chains: vec![
+                hooked(
+                    "asked",
+                    Hook { place: HookPoint::ArpInput, priority: 0 },
+                    "one device answers for the shared addresses",
+                    "Every incoming ARP packet, on all interfaces.",
+                    asked,
+                ),
+                hooked(
+                    "said",
+                    Hook { place: HookPoint::ArpOutput, priority: 0 },
+                    "the shared addresses have one MAC",
+                    "Every ARP packet that the kernel sends, on all interfaces.",
+                    said,
+                ),
+            ],
+        })
+    }
+
+    fn input_interface_checks(&self) -> Vec<Rule> {
+        let service = || Value::Name(self.wanted.interface.clone());
+        // If there is only one VIP of an IP version, the host's own traffic of that version leaves the rule at the
+        // first comparison.
+        let elsewhere = |perhaps: Option<Statement>, address, vips: &str| {
+            let judge = [
+                Statement::Compare(Expr::InputName, Op::Ne, service()),
+                Statement::In(Expr::Field(address), vips.into()),
+                goto(OTHER_INTERFACE),
+            ];
+            let why = "Packets from the service interface have already passed the slice lookup.";
+            rule(why, "", perhaps.into_iter().chain(judge).collect())
+        };
+        let mut rules = Vec::new();
+        if !self.vips4.is_empty() {
+            rules.push(elsewhere(self.prefilter_to_vip4(), Field::IpDaddr, VIPS4));
+        }
+        if !self.vips6.is_empty() {
+            rules.push(elsewhere(self.prefilter_to_vip6(), Field::Ip6Daddr, VIPS6));
+        }
+        rules.extend(self.wanted.test_clients.iter().map(to_test_client));
+        rules
+    }
+
+    fn internal_interfaces(&self) -> Vec<Element> {
+        let element = |index| Element { key: Key::InterfaceIndex(index), timeout: None, data: None };
+        self.wanted.internal_interfaces.iter().copied().take(MAX_INTERNAL_INTERFACES).map(element).collect()
+    }
+
+    /// Builds copies of the VIP sets, because a set cannot be shared between tables.
+    fn vip_set_copies(&self) -> Vec<Set> {
+        let mut sets = Vec::new();
+        if !self.vips4.is_empty() {
+            let vips = self.vips4.iter().map(|a| Key::Ipv4(*a)).collect();
+            let why = "The IPv4 VIPs. Each table needs its own copy of the set.";
+            sets.push(fixed(VIPS4, KeyType::Ipv4, vips, "shared IPv4 addresses", why));
+        }
+        if !self.vips6.is_empty() {
+            let vips = self.vips6.iter().map(|a| Key::Ipv6(*a)).collect();
+            let why = "The IPv6 VIPs. Each table needs its own copy of the set.";
+            sets.push(fixed(VIPS6, KeyType::Ipv6, vips, "shared IPv6 addresses", why));
+        }
+        sets
+    }
+}
+
+fn is(left: Expr, right: Value) -> Statement {
+    Statement::Compare(left, Op::Eq, right)
+}
+
+fn to_test_client(client: &IpAddr) -> Rule {
+    let is_this = match client {
+        IpAddr::V4(v4) => is(Expr::Field(Field::IpDaddr), Value::Ipv4(*v4)),
+        IpAddr::V6(v6) => is(Expr::Field(Field::Ip6Daddr), Value::Ipv6(*v6)),
+    };
+    rule(
+        "Replies to the agent's probes of real servers, which it has already read from the interface.",
+        "answers to the agent's test client",
+        vec![is_this, drop()],
+    )
+}

@@ -1,0 +1,307 @@
+//! Slice states, and the elements that represent them in the slice map.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::{INCOMING, LEASED, MOVING, RELAYING, SHARED, SUCCESSOR, TAKING};
+use crate::model::*;
+
+/// State of a slice on this host, which determines what happens to its packets. docs/internals/handover.md shows how a
+/// slice moves between hosts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SliceState {
+    /// The slice belongs to another host, and its packets are dropped.
+    #[default]
+    Foreign,
+    /// Packets are accepted, and the TCP stack resets unknown connections.
+    Own,
+    /// Packets are accepted, except TCP segments that neither open a connection nor belong to a local one. Those are
+    /// dropped silently, because their connection may be on the slice's previous owner.
+    Shared,
+    /// Like `Own`, for a slice whose owner has failed while another host still has connections in it. Non-SYN segments
+    /// from the clients in [`Wanted::remote_connections`](super::Wanted::elsewhere) are treated as in `Shared`. All other
+    /// clients of the failed host get a reset.
+    Successor,
+    /// Like `Shared`, but packets relayed by the previous owner are also accepted. If a packet arrives both directly
+    /// and relayed, the second copy is dropped.
+    Taking,
+    /// Only packets of local TCP connections are accepted.
+    Moving,
+    /// Like `Moving`, but packets that may start a new flow are relayed to the host with this MAC address. ARP requests
+    /// and neighbour solicitations are still answered locally.
+    Relaying(MacAddr),
+    /// Only packets of local TCP connections, and packets that another host relays to this host's own MAC address, are
+    /// accepted.
+    Incoming,
+}
+
+/// Which properties of a client determine its slice.
+///
+/// Packets that have no client port, or do not have it in every fragment, are hashed by address alone. This applies to
+/// ARP, neighbour discovery, echo requests, fragments, and protocols other than TCP and UDP.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Affinity {
+    /// The client's full address.
+    #[default]
+    Client,
+    /// The client's subnet: the first 24 bits of an IPv4 address, or the first 64 bits of an IPv6 address.
+    Network,
+    /// The client's full address and its TCP or UDP port.
+    ClientPort,
+}
+
+/// A subset of the VIP traffic that has its own slices.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Service {
+    /// Name of the service, consisting of letters, digits and hyphens.
+    pub name: String,
+    /// Whether the service's TCP connections are tracked, so that they survive when slices move. If not, the rules do
+    /// not use conntrack, [`SliceState::Shared`] and [`SliceState::Successor`] behave like `Own`, and [`SliceState::Moving`]
+    /// behaves like `Foreign`.
+    pub tracked: bool,
+    /// Whether the service's TCP connections pass through conntrack but are not preserved. They end when slices move,
+    /// and [`SliceState::Relaying`] behaves like `Foreign`.
+    pub cut: bool,
+    /// Whether the service's datagrams pass through conntrack, which NAT on the VIPs requires. If not, the rules exempt
+    /// them from conntrack when any service is tracked, and otherwise do not use conntrack at all.
+    pub datagrams_tracked: bool,
+    /// Whether datagrams are treated like segments of a connection, so that sessions survive when slices move. Requires
+    /// both `datagrams_tracked` and `tracked`.
+    pub sessions: bool,
+    /// The ports that the service covers. If two services list the same port on the same VIP, the first one wins.
+    ///
+    /// `None` marks the catch-all service, of which a host has exactly one. It gets everything that no other service
+    /// matches, including packets without a port (ARP, neighbour discovery, ICMP and fragments).
+    ///
+    /// An empty list matches all traffic for [`vips`](Self::vips). It cannot be combined with [`Affinity::ClientPort`]
+    /// or with forwarding.
+    pub ports: Option<Vec<(Protocol, u16)>>,
+    /// Protocols without ports that the service also covers, as IP protocol number and name. Requires `ports`.
+    pub portless: Vec<(u8, &'static str)>,
+    /// The VIPs on which the service's ports apply, or empty for all VIPs. Requires `ports`.
+    pub vips: Vec<IpAddr>,
+    /// Which properties of a client determine its slice.
+    pub affinity: Affinity,
+    /// State of each slice. Slices that are not listed are foreign.
+    pub slices: BTreeMap<u32, SliceState>,
+}
+
+impl Service {
+    /// Creates a catch-all service in which all slices are foreign.
+    pub fn catch_all(name: &str, tracked: bool) -> Self {
+        let (affinity, slices) = (Affinity::default(), BTreeMap::new());
+        let (ports, portless, vips) = (None, Vec::new(), Vec::new());
+        let (datagrams_tracked, sessions) = (false, false);
+        Self {
+            name: name.into(),
+            tracked,
+            cut: false,
+            datagrams_tracked,
+            sessions,
+            ports,
+            portless,
+            vips,
+            affinity,
+            slices,
+        }
+    }
+
+    /// Returns the state of a slice.
+    pub fn state(&self, slice: u32) -> SliceState {
+        self.slices.get(&slice).copied().unwrap_or_default()
+    }
+
+    /// Returns a copy of the service in which these slices are owned and all others are foreign.
+    pub fn owning(&self, slices: impl IntoIterator<Item = u32>) -> Self {
+        let slices = slices.into_iter().map(|n| (n, SliceState::Own)).collect();
+        Self { slices, ..self.clone() }
+    }
+
+    /// Whether any slice accepts new flows.
+    pub fn accepts(&self) -> bool {
+        use SliceState::*;
+        self.slices.values().any(|state| matches!(state, Own | Shared | Successor | Taking))
+    }
+
+    /// Whether the rules drop all packets of this slice unconditionally.
+    pub fn rejects(&self, slice: u32) -> bool {
+        self.slice_element(slice).data == Some(Data::Verdict(Verdict::Drop))
+    }
+
+    /// Whether both services produce the same maps and chains.
+    pub(super) fn has_same_rules(&self, other: &Self) -> bool {
+        let rules = |service: &Self| {
+            (service.tracked, service.cut, service.datagrams_tracked, service.sessions, service.affinity)
+        };
+        let takes = |service: &Self| (service.ports.clone(), service.portless.clone(), service.vips.clone());
+        self.name == other.name && rules(self) == rules(other) && takes(self) == takes(other)
+    }
+
+    /// Whether the two services have a VIP in common.
+    pub(super) fn shares_address(&self, other: &Self) -> bool {
+        let all = self.vips.is_empty() || other.vips.is_empty();
+        all || self.vips.iter().any(|vip| other.vips.contains(vip))
+    }
+
+    /// Returns the service's ports as set keys.
+    pub(super) fn port_keys(&self) -> impl Iterator<Item = Key> {
+        self.ports.iter().flatten().map(|(protocol, port)| Key::ProtocolPort(*protocol, *port))
+    }
+
+    /// Returns the name of the set of the service's IPv4 or IPv6 VIPs, used if it does not cover all VIPs.
+    pub(super) fn vips_set(&self, is_ip4: bool) -> String {
+        self.object_name(if is_ip4 { "addresses4" } else { "addresses6" })
+    }
+
+    /// Name of the map from every slice to the verdict on its packets.
+    pub(crate) fn slices_map(&self) -> String {
+        self.object_name(SLICES)
+    }
+
+    /// Name of the map from relayed slices to the MAC addresses of their new owners.
+    pub(crate) fn relays_map(&self) -> String {
+        self.object_name(RELAYS)
+    }
+
+    /// Whether the client's port is hashed, so that packets with and without ports fall into different slices.
+    pub(crate) fn hashes_port(&self) -> bool {
+        self.affinity == Affinity::ClientPort
+    }
+
+    /// Name of the slow-path chain, which finds the slice of packets to the service's ports that have options or
+    /// extension headers.
+    pub(crate) fn chain(&self) -> String {
+        self.object_name("service")
+    }
+
+    /// Name of the chain that finds the slice of ICMP errors about the service's packets.
+    pub(crate) fn errors_chain(&self) -> String {
+        self.object_name("errors")
+    }
+
+    /// Returns the name of this service's object of the given kind, such as the chain for a slice state.
+    pub(super) fn object_name(&self, what: &str) -> String {
+        if self.name == DEFAULT { what.into() } else { format!("{what}_{}", self.name) }
+    }
+
+    /// Returns a slice's element in the slice map.
+    pub(crate) fn slice_element(&self, slice: u32) -> Element {
+        let goto = |chain: &str| Verdict::Goto(self.object_name(chain));
+        let verdict = match (self.state(slice), self.tracked) {
+            (SliceState::Foreign, _) | (SliceState::Moving, false) => Verdict::Drop,
+            (SliceState::Relaying(_), _) if self.cut => Verdict::Drop,
+            (SliceState::Own, _) | (SliceState::Shared | SliceState::Successor, false) => goto(LEASED),
+            (SliceState::Shared, true) => goto(SHARED),
+            (SliceState::Successor, true) => goto(SUCCESSOR),
+            (SliceState::Taking, _) => goto(TAKING),
+            (SliceState::Moving, true) => goto(MOVING),
+            (SliceState::Relaying(_), _) => goto(RELAYING),
+            (SliceState::Incoming, _) => goto(INCOMING),
+        };
+        Element { key: Key::Slice(slice), timeout: None, data: Some(Data::Verdict(verdict)) }
+    }
+
+    /// Returns a slice's element in the relay map, or `None` if the slice is not being relayed.
+    pub(crate) fn relay_element(&self, slice: u32) -> Option<Element> {
+        match self.state(slice) {
+            SliceState::Relaying(to) => {
+                Some(Element { key: Key::Slice(slice), timeout: None, data: Some(Data::Mac(to)) })
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the slice state that a verdict in the slice map represents. `chain` is empty if the verdict has no
+    /// target chain.
+    pub(crate) fn state_of(chain: &str, relay: Option<MacAddr>) -> SliceState {
+        match kind_and_service(chain).0 {
+            LEASED => SliceState::Own,
+            SHARED => SliceState::Shared,
+            SUCCESSOR => SliceState::Successor,
+            TAKING => SliceState::Taking,
+            MOVING => SliceState::Moving,
+            INCOMING => SliceState::Incoming,
+            RELAYING => relay.map_or(SliceState::Foreign, SliceState::Relaying),
+            _ => SliceState::Foreign,
+        }
+    }
+}
+
+/// The service whose objects have no name suffix.
+const DEFAULT: &str = "default";
+/// Name prefix of the map from every slice to the verdict on its packets.
+pub(crate) const SLICES: &str = "slices";
+/// Name prefix of the map from relayed slices to their new owners.
+pub(crate) const RELAYS: &str = "relays";
+
+/// Splits the name of a per-service object into its kind and the service name.
+pub(crate) fn kind_and_service(object: &str) -> (&str, &str) {
+    object.split_once('_').unwrap_or((object, DEFAULT))
+}
+
+/// Returns the edits to a service's slice and relay maps needed to get from `from` to `to`.
+pub(super) fn edits(from: &Service, to: &Service) -> [Edit; 2] {
+    let slices: BTreeSet<u32> = from.slices.keys().chain(to.slices.keys()).copied().collect();
+    let edit = |set, element: &dyn Fn(&Service, u32) -> Option<Element>| {
+        // The number of slices is part of the map's declaration, so elements do not need it.
+        let key = KeyType::Slice { of: 0 };
+        let mut edit = Edit { set, key, flush: false, out: Vec::new(), into: Vec::new() };
+        for n in &slices {
+            let (old, new) = (element(from, *n), element(to, *n));
+            if old != new {
+                edit.out.extend(old);
+                edit.into.extend(new);
+            }
+        }
+        edit
+    };
+    [
+        edit(to.slices_map(), &|service, n| Some(service.slice_element(n))),
+        edit(to.relays_map(), &Service::relay_element),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const B: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xb]);
+    const C: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xc]);
+
+    fn service(tracked: bool, slices: &[(u32, SliceState)]) -> Service {
+        Service { slices: slices.iter().copied().collect(), ..Service::catch_all("default", tracked) }
+    }
+
+    #[test]
+    fn edits_contain_only_differences() {
+        use SliceState::*;
+        let from = service(true, &[(1, Own), (2, Own), (3, Relaying(B)), (4, Relaying(B)), (5, Foreign)]);
+        let to = service(true, &[(1, Own), (2, Relaying(B)), (3, Relaying(C)), (4, Moving)]);
+        let keys = |elements: &[Element]| elements.iter().map(|e| e.key.to_nft()).collect::<Vec<_>>();
+        let [slices, relays] = edits(&from, &to);
+        assert_eq!(
+            (keys(&slices.out), keys(&slices.into)),
+            (vec!["2".into(), "4".into()], vec!["2".into(), "4".into()])
+        );
+        assert_eq!(
+            (keys(&relays.out), keys(&relays.into)),
+            (vec!["3".into(), "4".into()], vec!["2".into(), "3".into()])
+        );
+        assert!(edits(&to, &to).iter().all(Edit::is_empty));
+    }
+
+    #[test]
+    fn untracked_services_skip_connection_chains() {
+        use SliceState::*;
+        let service = service(false, &[(1, Shared), (2, Moving), (3, Taking), (4, Successor)]);
+        let verdicts: Vec<String> = (1..5).map(|n| service.slice_element(n).to_nft()).collect();
+        assert_eq!(verdicts, ["1 : goto leased", "2 : drop", "3 : goto taking", "4 : goto leased"]);
+    }
+
+    #[test]
+    fn object_names_round_trip_to_service() {
+        for name in ["default", "dns", "a-b", "slices"] {
+            assert_eq!(kind_and_service(&Service::catch_all(name, true).slices_map()), (SLICES, name));
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! The named sets and maps of the netdev table.
+
+use std::time::Duration;
+
+use super::{
+    ARRIVED_EARLY, ARRIVED_FLOODED, ARRIVED_RELAYED, ICMP_ERRORS, ND_ANNOUNCING, Plan, Service, TARGETS6,
+    VIPS4, VIPS4_RAW, VIPS6,
+    fields::{IP4_DADDR, ND_TARGET},
+};
+use crate::model::*;
+
+/// Maximum number of packet fingerprints stored at a time during a handover.
+const COPIES: u32 = 65_536;
+/// How long packets that arrived directly are remembered. The relayed copy follows within microseconds, or milliseconds
+/// if its sender is busy.
+const FLOODED_RETENTION: Duration = Duration::from_secs(1);
+/// How long relayed packets are remembered. The relayed copy rarely arrives first. A different packet with the same
+/// fingerprint is mistaken for a duplicate, which is harmless as long as that packet is also relayed.
+///
+/// The previous owner should therefore keep relaying for this long after the new owner has started accepting the slice.
+pub const RELAYED_RETENTION: Duration = Duration::from_millis(100);
+
+impl Plan<'_> {
+    pub(super) fn sets(&self) -> Vec<Set> {
+        let mut sets = Vec::new();
+        if !self.vips4.is_empty() {
+            let vips = self.vips4.iter().map(|a| Key::Ipv4(*a)).collect();
+            sets.push(fixed(VIPS4, KeyType::Ipv4, vips, "shared IPv4 addresses", "The IPv4 VIPs."));
+            if self.only_vip(&self.vips4).is_none() {
+                let raw = self.vips4.iter().map(|a| Key::Raw(a.octets().to_vec())).collect();
+                let why = "The same as raw bytes, for the fast path.";
+                sets.push(fixed(VIPS4_RAW, KeyType::Raw(IP4_DADDR), raw, "vips4 as raw bytes", why));
+            }
+            let errors = vec![
+                Key::Named(3, "destination-unreachable"),
+                Key::Named(11, "time-exceeded"),
+                Key::Named(12, "parameter-problem"),
+            ];
+            let why = "ICMP messages that quote the packet they are about.";
+            sets.push(fixed(ICMP_ERRORS, KeyType::IcmpType, errors, "these quote a packet", why));
+        }
+        if !self.vips6.is_empty() {
+            let vips = self.vips6.iter().map(|a| Key::Ipv6(*a)).collect();
+            sets.push(fixed(VIPS6, KeyType::Ipv6, vips, "shared IPv6 addresses", "The IPv6 VIPs."));
+            let targets = self.vips6.iter().map(|a| Key::Raw(a.octets().to_vec())).collect();
+            let why = "The same as raw bytes: nft 1.0.6 has no name for the target of a solicitation.";
+            sets.push(fixed(TARGETS6, KeyType::Raw(ND_TARGET), targets, "vips6 as raw bytes", why));
+            let announcing =
+                vec![Key::Named(135, "nd-neighbor-solicit"), Key::Named(136, "nd-neighbor-advert")];
+            let why = "Neighbour discovery messages that carry a link-layer address.";
+            sets.push(fixed(
+                ND_ANNOUNCING,
+                KeyType::Icmpv6Type,
+                announcing,
+                "these announce a MAC address",
+                why,
+            ));
+        }
+        sets.extend(self.service_vip_sets());
+        sets.extend(self.port_maps());
+        for service in self.all() {
+            sets.extend(self.slices(service));
+        }
+        for (name, time, comment, why) in [
+            (
+                ARRIVED_EARLY,
+                RELAYED_RETENTION,
+                "packets that came by themselves before their slice was taken",
+                "Fingerprints of packets that arrived directly, before this host took their slice.",
+            ),
+            (
+                ARRIVED_FLOODED,
+                FLOODED_RETENTION,
+                "packets that came by themselves",
+                "Fingerprints of packets that arrived directly, while this host was taking their slice.",
+            ),
+            (
+                ARRIVED_RELAYED,
+                RELAYED_RETENTION,
+                "packets that came relayed",
+                "Fingerprints of packets that another host has relayed.",
+            ),
+        ] {
+            sets.push(Set {
+                name: name.into(),
+                key: KeyType::Mark,
+                size: Some(COPIES),
+                timeout: Timeout::All(time),
+                data: None,
+                filled: ElementSource::ByPackets,
+                comment: comment.into(),
+                why: why.into(),
+                elements: Vec::new(),
+            });
+        }
+        sets.extend(self.probing_hosts());
+        sets.extend(self.probe_sets("in by the service device"));
+        sets.push(self.misdirected_set());
+        sets.push(self.hairpin_set());
+        sets.extend(self.transit_sets());
+        sets.extend(self.direct_sets());
+        sets.extend(self.gateway_sets());
+        sets.extend(self.remote_connection_sets());
+        sets.push(self.lease());
+        sets
+    }
+
+    /// Builds the slice and relay maps of a service.
+    fn slices(&self, service: &Service) -> [Set; 2] {
+        let all = 0..self.wanted.slices;
+        let map = |name, data, comment: &str, why: &str, elements| Set {
+            name,
+            key: KeyType::Slice { of: self.wanted.slices },
+            size: Some(self.wanted.slices),
+            timeout: Timeout::Never,
+            data: Some(data),
+            filled: ElementSource::ByCommits,
+            comment: comment.into(),
+            why: why.into(),
+            elements,
+        };
+        [
+            map(
+                service.slices_map(),
+                DataType::Verdict,
+                "slices of the client space: goto leased is ours, drop is another host's, the rest is on the move",
+                "The verdict for each slice. Packets of a missing slice are counted and dropped.",
+                all.clone().map(|n| service.slice_element(n)).collect(),
+            ),
+            map(
+                service.relays_map(),
+                DataType::Mac,
+                "slices that are relayed: the host that takes them over",
+                "The MAC address of the new owner of each slice that is being handed over.",
+                all.filter_map(|n| service.relay_element(n)).collect(),
+            ),
+        ]
+    }
+}
+
+/// Builds a static set.
+pub(super) fn fixed(name: &str, key: KeyType, keys: Vec<Key>, comment: &str, why: &str) -> Set {
+    Set {
+        name: name.into(),
+        key,
+        size: Some(capacity_for(keys.len())),
+        timeout: Timeout::Never,
+        data: None,
+        filled: ElementSource::ByCommits,
+        comment: comment.into(),
+        why: why.into(),
+        elements: keys.into_iter().map(|key| Element { key, timeout: None, data: None }).collect(),
+    }
+}
+
+/// Returns a set size with spare capacity. The kernel allocates hash buckets from the declared size, and fuller buckets
+/// make lookups slower.
+pub(super) fn capacity_for(elements: usize) -> u32 {
+    (2 * elements).next_power_of_two().max(64) as u32
+}

@@ -1,0 +1,42 @@
+//! Reads the number of accepted and relayed packets from the rule counters.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    desired::{DELIVERED, RELAYS, SLICES, kind_and_service},
+    model::Family,
+    netlink::{Error, Netfilter, read},
+};
+
+/// Packet counts for one service since its rules were installed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PacketCounts {
+    /// All packets addressed to the VIPs, including those handled by other hosts.
+    pub all: u64,
+    /// Packets that this host accepted, including segments of moved slices that conntrack drops afterwards.
+    pub accepted: u64,
+    /// Packets that this host relayed to the new owner of their slice.
+    pub relayed: u64,
+}
+
+impl Netfilter {
+    /// Reads the packet counts of each service. The result is empty if no rules are installed. It is not an atomic
+    /// snapshot, because packets keep arriving while the counters are read.
+    pub fn packet_counts(&mut self) -> Result<BTreeMap<String, PacketCounts>, Error> {
+        let mut services: BTreeMap<String, PacketCounts> = BTreeMap::new();
+        let home = self.table_id(Family::Netdev);
+        read::each_counter(&mut self.socket, home, &mut |chain, names, counter| {
+            for name in names {
+                let (kind, service) = kind_and_service(name);
+                let (service, count): (_, fn(&mut PacketCounts) -> &mut u64) = match kind {
+                    SLICES => (service, |counted| &mut counted.all),
+                    RELAYS => (service, |counted| &mut counted.relayed),
+                    DELIVERED => (kind_and_service(chain).1, |counted| &mut counted.accepted),
+                    _ => continue,
+                };
+                *count(services.entry(service.to_owned()).or_default()) += counter.packets;
+            }
+        })?;
+        Ok(services)
+    }
+}

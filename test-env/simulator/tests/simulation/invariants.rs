@@ -1,0 +1,64 @@
+//! Checks that the protocol upholds its invariants and that the simulator exercises them as intended.
+
+use onemac_core::node::Partition;
+use onemac_sim::config::Config;
+use onemac_sim::fault::plan;
+use onemac_sim::run::run;
+use onemac_sim::summary::{Series, run_all};
+
+fn series(seeds: u64) -> Series {
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    Series {
+        from: 0,
+        seeds,
+        hosts: None,
+        partition: None,
+        admin: false,
+        mutation: None,
+        threads,
+        max_violations: 1,
+    }
+}
+
+#[test]
+fn invariants_hold_in_two_thousand_runs() {
+    let summary = run_all(&series(2000), |_| {});
+    assert_eq!(summary.violations, []);
+    assert_eq!(summary.runs, 2000);
+    // Verify the fault coverage: there must be many faults of every kind, and partitions with an owner on each side.
+    let counts = summary.counts;
+    // Lost replies are only planned behind an ordinary router.
+    let is_frequent = |(kind, count): (&String, &u64)| *count > if kind == "RepliesLost" { 15 } else { 30 };
+    assert!(counts.faults.values().sum::<u64>() > 20_000 && summary.excused.times > 5, "{counts:?}");
+    assert!(counts.faults.len() == 34 && counts.faults.iter().all(is_frequent), "{counts:?}");
+    // There must also be enough runs in which a fault may affect only one host.
+    assert!(counts.impact_checked > 350, "{counts:?}");
+}
+
+/// In two of these runs, a host outside the view has open connections: in run 10030 while a successor sends resets for
+/// a failed host, and in run 26010 while an agent restarts.
+#[test]
+fn invariants_hold_in_admin_runs() {
+    for from in [10_000, 26_000] {
+        let summary = run_all(&Series { from, admin: true, ..series(250) }, |_| {});
+        assert_eq!((summary.violations, summary.runs), (vec![], 250));
+    }
+}
+
+#[test]
+fn majority_policy_never_allows_split_brain() {
+    let all = Series { partition: Some(Partition::Majority), ..series(300) };
+    let summary = run_all(&all, |_| {});
+    assert_eq!((summary.violations, summary.excused.times), (vec![], 0));
+}
+
+#[test]
+fn same_seed_produces_identical_trace() {
+    for seed in [1, 7, 42] {
+        let config = Config::from_seed(seed, None, None);
+        let once = run(&config, &plan(&config), true);
+        let again = run(&config, &plan(&config), true);
+        assert!(once.trace.len() > 100);
+        assert_eq!(once.trace, again.trace);
+    }
+}

@@ -1,0 +1,328 @@
+//! Tests with other machines on the same segment. No machine outside the cluster can stop it from serving, and every
+//! host identifies the machine that prevents clients from getting replies.
+
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr};
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
+use onemac_test_env::dns::Prober;
+use onemac_test_env::{
+    AgentOptions, Direction, Host, Lab, Plan, TrafficClass, addr, has_warning, owned_slices,
+};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const EVERY: Duration = Duration::from_millis(100);
+const OTHER_SECRET: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+const OTHER_VIP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 99);
+
+/// Two clusters of two machines each, in one lab. The hosts of both are named h1 and h2.
+struct TwoClusters {
+    lab: Lab,
+}
+
+impl TwoClusters {
+    /// Starts the first cluster and configures the second with the given VIPs. The second uses `secret` if given, and
+    /// otherwise the first cluster's secret.
+    fn start(vips: Vec<IpAddr>, secret: Option<&str>) -> Result<Self> {
+        let lab = Lab::build(&Plan::hosts(4))?;
+        let mut first = lab.config().clone();
+        let mut other = first.clone();
+        first.hosts.truncate(2);
+        other.hosts.drain(..2);
+        other.vips = vips;
+        for (number, member) in (1..).zip(&mut other.hosts) {
+            member.name = format!("h{number}");
+        }
+        for host in &lab.hosts()[..2] {
+            host.write_config(&first)?;
+        }
+        for host in &lab.hosts()[2..] {
+            let text = other.to_string().replace("cluster: lab", "cluster: copy");
+            fs::write(host.config_path(), text)?;
+            if let Some(secret) = secret {
+                host.write_secret(secret, 0o600)?;
+            }
+        }
+        lab.start_nameservers()?;
+        lab.hosts()[..2].iter().try_for_each(Host::start_agent)?;
+        let beside = Self { lab };
+        beside.wait_served("the first cluster", &beside.lab.hosts()[..2])?;
+        Ok(beside)
+    }
+
+    fn start_other(&self) -> Result<()> {
+        for (number, host) in (1..).zip(&self.lab.hosts()[2..]) {
+            let name = Some(format!("h{number}"));
+            host.start_agent_with(AgentOptions { name, ..AgentOptions::default() })?;
+        }
+        Ok(())
+    }
+
+    /// Waits until these hosts own all slices of their cluster.
+    fn wait_served(&self, what: &str, hosts: &[Host]) -> Result<()> {
+        let served = || {
+            let owned = hosts.iter().map(|host| owned_slices(&host.status()?)).sum::<Result<u64>>()?;
+            ensure!(owned == 1024, "{owned} slices are owned");
+            Ok(true)
+        };
+        self.lab.wait_until(what, PATIENCE, served).map(drop)
+    }
+}
+
+fn incarnations(hosts: &[Host]) -> Result<Vec<u64>> {
+    hosts.iter().map(Host::incarnation).collect()
+}
+
+/// `/etc/onemac` was copied to set up a test cluster, which has a different name and addresses but the same secret and
+/// host names. The second iteration uses a separate secret.
+#[test]
+#[ignore = "needs root"]
+fn foreign_cluster_with_same_host_names_is_harmless() -> Result<()> {
+    for secret in [None, Some(OTHER_SECRET)] {
+        let beside = TwoClusters::start(vec![OTHER_VIP.into()], secret)?;
+        let lab = &beside.lab;
+        let (ours, theirs) = lab.hosts().split_at(2);
+        let before = incarnations(ours)?;
+        let watch = Prober::new(lab.clients(), 50, 50).watch(EVERY)?;
+        beside.start_other()?;
+        beside.wait_served("the other cluster", theirs)?;
+        sleep(Duration::from_secs(3));
+        let log = watch.stop()?;
+        log.ensure_no_duplicates("beside another cluster")?;
+        ensure!(log.lost() * 100 <= log.queries(), "{} of {} queries were lost", log.lost(), log.queries());
+        ensure!(incarnations(ours)? == before, "a host has begun anew");
+
+        // One host fails and the other one's agent is restarted. It must not wait for the foreign cluster.
+        ours[1].kill_agent();
+        ensure!(ours[0].stop_agent()?.success());
+        ours[0].start_agent()?;
+        beside.wait_served("one host alone", &ours[..1])?;
+        beside.wait_served("the other cluster still", theirs)?;
+    }
+    Ok(())
+}
+
+/// New machines are replacing old ones. They have the same VIP but a different secret.
+#[test]
+#[ignore = "needs root"]
+fn new_cluster_waits_while_vip_is_in_use() -> Result<()> {
+    let beside = TwoClusters::start(vec![addr::VIP4.into(), addr::VIP6.into()], Some(OTHER_SECRET))?;
+    let lab = &beside.lab;
+    let (old, new) = lab.hosts().split_at(2);
+    let watch = Prober::new(lab.clients(), 50, 50).watch(EVERY)?;
+    beside.start_other()?;
+    lab.wait_until("the new hosts say for whom they wait", PATIENCE, || {
+        for host in new {
+            let status = host.status()?;
+            let waits = old.iter().any(|old| has_warning(&status, &old.mac()));
+            ensure!(
+                waits && has_warning(&status, "is already answering for the VIP"),
+                "{}",
+                status["warnings"]
+            );
+        }
+        Ok(true)
+    })?;
+    sleep(Duration::from_secs(3));
+    for host in new {
+        ensure!(owned_slices(&host.status()?)? == 0, "{}", lab.report());
+    }
+    let log = watch.stop()?;
+    log.ensure_no_duplicates("while two clusters have the address")?;
+    ensure!(log.lost() * 100 <= log.queries(), "{} of {} queries were lost", log.lost(), log.queries());
+    for host in old {
+        ensure!(host.stop_agent()?.success());
+    }
+    beside.wait_served("the new cluster, once the old one has gone", new)
+}
+
+/// A host that serves alone sends no unsolicited replies, so none are queued in the stalled agent's socket.
+#[test]
+#[ignore = "needs root"]
+fn stalled_agent_keeps_waiting_while_vip_is_in_use() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(2).lease("3s"))?;
+    let (old, new) = (lab.host(1), lab.host(2));
+    for (host, cluster) in [(old, "cluster: old"), (new, "cluster: new")] {
+        let mut alone = lab.config().clone();
+        alone.hosts.retain(|member| member.name == host.name());
+        fs::write(host.config_path(), alone.to_string().replace("cluster: lab", cluster))?;
+    }
+    new.write_secret(OTHER_SECRET, 0o600)?;
+    old.start_agent()?;
+    lab.wait_until("the old one serves", PATIENCE, || Ok(owned_slices(&old.status()?)? > 0))?;
+    new.start_agent()?;
+    lab.wait_until("the new one waits", PATIENCE, || {
+        Ok(has_warning(&new.status()?, "is already answering for the VIP"))
+    })?;
+    for _ in 0..3 {
+        new.signal_agent(Signal::SIGSTOP)?;
+        sleep(EVERY * 12);
+        new.signal_agent(Signal::SIGCONT)?;
+        sleep(EVERY * 5);
+        ensure!(new.status()?["state"] == "joining", "{}", new.agent_log(20));
+    }
+    Ok(())
+}
+
+fn wait_all_warn(lab: &Lab, words: &[&str]) -> Result<()> {
+    let told = lab.wait_until(&format!("all hosts warn of {words:?}"), PATIENCE, || {
+        for host in lab.hosts() {
+            let status = host.status()?;
+            for word in words {
+                ensure!(has_warning(&status, word), "{}: {}", host.name(), status["warnings"]);
+            }
+        }
+        Ok(true)
+    })?;
+    eprintln!("all hosts have warned of {words:?} after {told:.1?}");
+    Ok(())
+}
+
+fn wait_no_warning(lab: &Lab, word: &str) -> Result<()> {
+    let ended = || Ok(!has_warning(&lab.host(1).status()?, word));
+    lab.wait_until("nobody warns any more", PATIENCE, ended).map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn all_hosts_report_vip_conflict() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(3))?;
+    for vip in [format!("{}/32", addr::VIP4), format!("{}/128", addr::VIP6)] {
+        lab.neighbour().ip(&format!("addr add {vip} dev eth0"))?;
+        wait_all_warn(&lab, &[addr::NEIGHBOUR_MAC, vip.split('/').next().unwrap_or_default()])?;
+        lab.neighbour().ip(&format!("addr del {vip} dev eth0"))?;
+        wait_no_warning(&lab, addr::NEIGHBOUR_MAC)?;
+    }
+    Ok(())
+}
+
+/// Simulates a switch port with dynamic ARP inspection, or a hypervisor's packet filter.
+#[test]
+#[ignore = "needs root"]
+fn peer_takes_over_when_arp_replies_are_dropped() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(3))?;
+    let owner = lab.host(1).onemac(&["owner", &addr::ROUTER4.to_string()])?.stdout;
+    let owner = lab.hosts().iter().find(|host| owner.contains(&host.name())).map_or("h1".into(), Host::name);
+    let inspect = format!(
+        "table bridge inspection {{ chain forward {{ type filter hook forward priority 0; iifname {owner} arp saddr ether {} \
+         drop; }}; }}",
+        addr::CLUSTER_MAC
+    );
+    lab.switch().netns().run("nft", &[&inspect])?;
+    wait_all_warn(&lab, &[&format!("ARP replies from {owner} do not reach"), "is replying on its behalf"])?;
+    lab.router().ip(&format!("neigh flush to {} dev eth0", addr::VIP4))?;
+    Prober::new(lab.clients(), 50, 0).udp()?.ensure_answered_once("UDP")?;
+    lab.switch().netns().run("nft", &["delete table bridge inspection"])?;
+    wait_no_warning(&lab, "do not reach")
+}
+
+/// The router has a static entry or has learned the MAC address from data traffic, so only one host receives the
+/// packets.
+#[test]
+#[ignore = "needs root"]
+fn all_hosts_report_router_bypassing_cluster_mac() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2))?;
+    for vip in [IpAddr::from(addr::VIP4), addr::VIP6.into()] {
+        let entry = format!("{vip} lladdr {} dev eth0", lab.host(1).mac());
+        lab.router().ip(&format!("neigh replace {entry} nud permanent"))?;
+        let clients = if vip.is_ipv4() { (50, 0) } else { (0, 50) };
+        let watch = Prober::new(lab.clients(), clients.0, clients.1).watch(EVERY)?;
+        wait_all_warn(&lab, &["sends VIP traffic to this host's own MAC address"])?;
+        ensure!(watch.stop()?.lost() > 0, "the other host got its clients' packets too");
+        lab.router().ip(&format!("neigh del {vip} dev eth0"))?;
+        wait_no_warning(&lab, "own MAC address")?;
+    }
+    // Packets that hosts relay to each other while slices move must not trigger the warning.
+    let _watch = Prober::new(lab.clients(), 50, 50).watch(EVERY)?;
+    for command in ["drain", "resume"] {
+        ensure!(lab.host(1).onemac(&[command])?.code == 0);
+        lab.wait_settled()?;
+        ensure!(
+            lab.hosts().iter().all(|host| host.status().is_ok_and(|s| !has_warning(&s, "own MAC address")))
+        );
+    }
+    Ok(())
+}
+
+/// Gossip still works, and most client packets still get through.
+#[test]
+#[ignore = "needs root"]
+fn all_hosts_report_partial_packet_loss() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(3))?;
+    lab.switch().inject_loss(&lab.host(2).port(), Direction::From, TrafficClass::Frames, 30)?;
+    wait_all_warn(&lab, &["some packets sent by h2 are being lost"])?;
+    lab.switch().clear_loss()?;
+    wait_no_warning(&lab, "are being lost")?;
+    // Simulate a switch port whose MTU is too small.
+    let port = "table bridge port { chain forward { type filter hook forward priority 0; iifname h2 meta length > 1450 drop; }; }";
+    lab.switch().netns().run("nft", &[port])?;
+    wait_all_warn(&lab, &["some packets sent by h2 are being lost"])
+}
+
+/// An agent on a busy machine sends its probes late. This must not be reported as packet loss.
+#[test]
+#[ignore = "needs root"]
+fn agent_stall_is_not_reported_as_packet_loss() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(3).lease("10s"))?;
+    for _ in 0..5 {
+        lab.host(2).signal_agent(Signal::SIGSTOP)?;
+        sleep(EVERY * 9);
+        lab.host(2).signal_agent(Signal::SIGCONT)?;
+        sleep(EVERY * 3);
+    }
+    for host in lab.hosts() {
+        let problems = &host.status()?["problems"];
+        ensure!(!problems.to_string().contains("are being lost"), "{problems}");
+    }
+    Ok(())
+}
+
+/// IPv4 service is unaffected, even if the agents start with IPv6 already disabled.
+#[test]
+#[ignore = "needs root"]
+fn hosts_without_ipv6_serve_ipv4() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2))?;
+    for host in lab.hosts() {
+        host.netns().sysctl(&[("net.ipv6.conf.eth0.disable_ipv6", "1")])?;
+    }
+    for restarts in [false, true] {
+        if restarts {
+            for host in lab.hosts() {
+                ensure!(host.stop_agent()?.success());
+                host.start_agent()?;
+            }
+        }
+        wait_all_warn(&lab, &["IPv6 is disabled on eth0"])?;
+        lab.wait_settled()?;
+        Prober::new(lab.clients(), 50, 0).udp()?.ensure_answered_once("UDP over IPv4")?;
+    }
+    Ok(())
+}
+
+/// One link of a link aggregation group has failed. The hosts can reach each other, but traffic between one host and
+/// the router is lost in one direction.
+#[test]
+#[ignore = "needs root"]
+fn all_hosts_report_host_cut_off_from_router() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2))?;
+    let why = format!("router {} is not responding reliably to h2", addr::ROUTER4);
+    for (from, to) in [("router", "h2"), ("h2", "router")] {
+        let cut = format!(
+            "table bridge bundle {{ chain forward {{ type filter hook forward priority 0; iifname {from} oifname {to} drop; }}; }}"
+        );
+        lab.switch().netns().run("nft", &[&cut])?;
+        wait_all_warn(&lab, &[&why])?;
+        let served = || {
+            Prober::new(lab.clients(), 50, 50).udp()?.ensure_answered_once("behind the router")?;
+            Ok(true)
+        };
+        lab.wait_until("the other host to serve all clients", PATIENCE, served)?;
+        lab.switch().netns().run("nft", &["delete table bridge bundle"])?;
+        wait_no_warning(&lab, &why)?;
+        lab.wait_settled()?;
+    }
+    Ok(())
+}
