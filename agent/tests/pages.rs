@@ -158,8 +158,14 @@ fn status_keys_are_documented() {
     let (_, shown) = source.split_once("\npub struct Status {").unwrap();
     let (shown, _) = shown.split_once("\npub struct BackendRequest {").unwrap();
     let mut found = 0;
-    for line in shown.lines().filter_map(|line| line.strip_prefix("    pub ")) {
-        let Some((key, _)) = line.split_once(": ").filter(|(key, _)| !key.contains(' ')) else { continue };
+    let mut renamed = None;
+    for line in shown.lines() {
+        if let Some((_, rest)) = line.split_once("serde(rename = \"") {
+            renamed = rest.split('"').next();
+        }
+        let field = line.strip_prefix("    pub ").and_then(|line| line.split_once(": "));
+        let Some((field, _)) = field.filter(|(name, _)| !name.contains(' ')) else { continue };
+        let key = renamed.take().unwrap_or(field);
         assert!(page.contains(&format!("`{key}`")), "docs/reference/status.md does not explain {key}");
         found += 1;
     }

@@ -171,7 +171,7 @@ mod tests {
         assert!(probes(&format!("method: nat, snat: true, {servers}")).is_empty());
         assert_eq!(
             probes(&format!("method: tunnel, tunnel: {{ type: gre }}, {servers}")),
-            [told("192.0.2.25:80", "Wrapped(Gre)"), told("[2001:db8::25]:80", "Wrapped(Gre)")]
+            [told("192.0.2.25:80", "Tunnelled(Gre)"), told("[2001:db8::25]:80", "Tunnelled(Gre)")]
         );
     }
 }
