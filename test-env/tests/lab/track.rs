@@ -450,14 +450,15 @@ impl Session {
         Ok(answer.split(' ').next().unwrap_or_default().to_owned())
     }
 
-    /// Fails if a different or additional host replies.
+    /// Fails if a different host replies. Only a missing reply is retried.
     fn ensure_stays(&self, lab: &Lab) -> Result<()> {
-        lab.wait_until("an answer", PATIENCE, || {
-            let host = self.query()?;
-            ensure!(host == self.host, "{}: {host} answers, not {}", self.client, self.host);
+        let mut host = String::new();
+        lab.wait_until("a reply", PATIENCE, || {
+            host = self.query()?;
             Ok(true)
-        })
-        .map(drop)
+        })?;
+        ensure!(host == self.host, "{}: the reply came from {host} instead of {}", self.client, self.host);
+        Ok(())
     }
 }
 
