@@ -224,8 +224,9 @@ fn clean(run_dir: &Path) -> Result<()> {
     }
     if cleaned.device && !cleaned.rules {
         eprintln!(
-            "note: the nftables rules had been flushed, so the switch may have learned the cluster MAC on this host's \
-             port; clear that entry on the switch, or the VIP may be unreachable for several minutes"
+            "note: the nftables rules had been flushed. If the agent was older than 0.3.0, \
+             the switch may have learned the cluster MAC on this host's port; in that case, clear the entry on the \
+             switch, or the VIP may be unreachable for several minutes"
         );
     }
     if (cleaned.device || cleaned.rules)
