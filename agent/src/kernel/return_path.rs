@@ -61,9 +61,17 @@ impl ReturnPath {
     ) {
         for (version, name) in [(IpVersion::V4, "IPv4"), (IpVersion::V6, "IPv6")] {
             let is_shared = shared.iter().any(|vip| vip.is_ipv6() == (version == IpVersion::V6));
+            // A router with a link-local address still carries the replies, including those for on-link clients.
+            let has_link_local_router = version == IpVersion::V6
+                && self
+                    .next_hops()
+                    .iter()
+                    .any(|hop| matches!(hop, IpAddr::V6(hop) if hop.is_unicast_link_local()));
             let lost = match (had.get(version), now.get(version)) {
                 _ if !is_shared => None,
-                (had, now) if had.network && !now.network => {
+                (had, now)
+                    if had.network && !now.network && !(has_link_local_router && now.default_route) =>
+                {
                     Some(format!("{device} has lost its {name} address"))
                 }
                 // Every host needs a link-local address.
@@ -134,6 +142,21 @@ mod tests {
             !lost((false, true), (false, true)) && !lost((false, true), all),
             "a cluster without a router"
         );
+    }
+
+    #[test]
+    fn lost_ipv6_address_is_harmless_with_a_link_local_router() {
+        let (path, warnings) = (ReturnPath::default(), Warnings::default());
+        let vips = ["2001:db8::53".parse().unwrap()];
+        let state = |network| {
+            let v6 = Connectivity { default_route: true, network, can_resolve_neighbours: true };
+            PerVersion { v4: Connectivity::default(), v6 }
+        };
+        for (router, is_broken) in [("fe80::1", false), ("2001:db8::1", true)] {
+            path.set_next_hops(vec![router.parse().unwrap()]);
+            path.check((state(true), state(false)), "eth0", &vips, &warnings);
+            assert_eq!(path.is_broken(IpVersion::V6), is_broken, "{router}");
+        }
     }
 
     #[test]
