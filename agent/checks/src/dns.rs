@@ -112,7 +112,7 @@ fn explain_empty_response(message: &Message) -> Option<String> {
         None if flags.recursion_available || flags.truncation => return None,
         None => "empty, non-authoritative response".to_owned(),
     };
-    Some(format!("{what}; the server has not loaded the zone and does not recurse"))
+    Some(format!("{what}; the server has not loaded the zone and did not resolve the name"))
 }
 
 /// Sends the query over UDP, and retransmits it after half of the timeout in case a datagram was lost.
