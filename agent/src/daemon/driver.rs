@@ -76,6 +76,9 @@ impl Driver {
         let serves_on = self.agent.lease_until.is_some_and(|until| until > clock::now());
         let left = self.agent.exit_checkpoint().filter(|_| serves_on);
         if left.is_some() && self.files.checkpoint.save(left) {
+            tracing::info!(
+                "no other host can take over, so the VIPs stay on this host until its lease has expired"
+            );
             self.kernel.netfilter.finish().await;
             self.context.warnings.events().hand_over(&self.context.run_dir, true);
             self.prepare_for_another_binary().await;
