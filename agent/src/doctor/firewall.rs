@@ -59,6 +59,13 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceInterf
         report.good("no firewall rule on this host blocks a service", why);
     }
     report_drops(report, &firewall, &answers);
+    if let Some(chain) = services.iter().find_map(|test| firewall.classifying_chain(&test.packet)) {
+        report.note(
+            "programs on this host cannot reach the VIP while another host is serving them",
+            format!("chain `{chain}` overwrites the packet priority with which onemac tags their packets"),
+            "add `oifname != \"lo\"` to the rule that sets the priority, or `! -o lo` with iptables",
+        );
+    }
     check_published(report, site, &device, &firewall);
 }
 

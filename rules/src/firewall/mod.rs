@@ -11,6 +11,8 @@ mod step;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nftnl::nftnl_sys::libc;
+
 pub use self::packet::Packet;
 use self::step::{Match, Step, Verdict};
 
@@ -118,6 +120,25 @@ impl Firewall {
     pub fn translates(&self, packet: &Packet) -> bool {
         let bases = self.base_chains(packet, Kind::Translating);
         bases.iter().any(|(_, table, name)| table.walk(name, packet, DEPTH).translates)
+    }
+
+    /// Returns a postrouting chain that sets the priority of this packet whatever its output interface is.
+    pub fn classifying_chain(&self, packet: &Packet) -> Option<String> {
+        let loads_interface = |step: &Step| {
+            matches!(step, Step::Load(packet::Field::Meta(key), _)
+                if [libc::NFT_META_OIF, libc::NFT_META_OIFNAME].contains(&(*key as i32)))
+        };
+        let mut bases = self.base_chains(packet, Kind::Outgoing).into_iter();
+        let (_, table, name) = bases.find(|(base, table, name)| {
+            let classifies = |rule: &Vec<Step>| {
+                rule.contains(&Step::Classify)
+                    && !rule.iter().any(loads_interface)
+                    && table.evaluate_rule(rule, packet).0 == Match::Yes
+            };
+            base.order.0 as i32 == libc::NF_INET_POST_ROUTING
+                && table.chains[*name].rules.iter().any(classifies)
+        })?;
+        Some(format!("{} {name}", table.name))
     }
 
     /// Returns the numbers in the NAT rules that might be ports. The result can include false positives.

@@ -99,6 +99,7 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
             "meta" if is_set(sys::NFTNL_EXPR_META_DREG) => {
                 Step::Load(Field::Meta(number(sys::NFTNL_EXPR_META_KEY)), number(sys::NFTNL_EXPR_META_DREG))
             }
+            "meta" if number(sys::NFTNL_EXPR_META_KEY) as i32 == libc::NFT_META_PRIORITY => Step::Classify,
             "payload" if is_set(sys::NFTNL_EXPR_PAYLOAD_DREG) => Step::Load(
                 Field::Payload(
                     number(sys::NFTNL_EXPR_PAYLOAD_BASE),
@@ -152,6 +153,7 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
             "target" => match string(sys::NFTNL_EXPR_TG_NAME).as_str() {
                 "REJECT" => Step::Decide(Verdict::Drop),
                 "DNAT" | "REDIRECT" => Step::Decide(Verdict::Translate),
+                "CLASSIFY" => Step::Classify,
                 "LOG" | "NFLOG" | "MARK" | "CONNMARK" | "CT" | "TCPMSS" => Step::Neutral,
                 _ => Step::Decide(Verdict::Unknown),
             },

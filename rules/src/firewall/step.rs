@@ -42,6 +42,8 @@ pub(super) enum Step {
     Extension(String, Vec<u8>),
     /// An expression that neither loads nor matches anything, such as a counter or log statement.
     Neutral,
+    /// Sets the packet's priority.
+    Classify,
     Unknown,
 }
 
@@ -144,7 +146,7 @@ impl Table {
                     Match::Yes
                 }
                 Step::Extension(name, parameters) => extension(name, parameters, packet),
-                Step::Neutral => Match::Yes,
+                Step::Neutral | Step::Classify => Match::Yes,
                 Step::Unknown => {
                     registers.clear();
                     Match::Maybe

@@ -153,3 +153,21 @@ fn local_clients_get_replies_behind_a_reverse_path_rule() -> Result<()> {
         lab.host(1).netns().run("ping", &["-c", "1", "-w", "20", &vip.to_string()]).map(drop)
     })
 }
+
+#[test]
+#[ignore = "needs root"]
+fn doctor_reports_a_priority_rule_that_affects_local_clients() -> Result<()> {
+    let lab = Lab::build(&two_host_plan(&format!("{{ name: app, ports: [{PORT}] }}")))?;
+    let _servers = serve(&lab)?;
+    let host = lab.host(1);
+    for (condition, is_reported) in [("", true), ("oifname != \"lo\"", false)] {
+        let rules = format!(
+            "table inet qos; delete table inet qos; table inet qos {{ chain shape {{ \
+             type filter hook postrouting priority mangle; {condition} tcp dport {PORT} meta priority set 1:10; }}; }}"
+        );
+        host.netns().run("nft", &[&rules])?;
+        let report = host.onemac(&["doctor"])?.stdout;
+        ensure!(report.contains("inet qos shape") == is_reported, "{report}");
+    }
+    Ok(())
+}
