@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::delivery::Delivery;
+use crate::delivery::{Delivery, PerVersion};
 use crate::generation::Generation;
 use crate::probe_results::ProbeResults;
 use crate::slices::SliceSet;
@@ -203,6 +203,8 @@ pub struct Extras {
     pub generation: Option<Generation>,
     /// Whether the host gets no timely replies from either its peers or its router.
     pub self_check_failed: bool,
+    /// Whether the host has found that one of its routers rate-limits ARP or NDP.
+    pub router_is_rate_limited: PerVersion<bool>,
 }
 
 /// A report as stored by its receiver.

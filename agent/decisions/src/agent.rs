@@ -371,6 +371,7 @@ impl Agent {
         let extras = Extras {
             generation: self.configs.generation(),
             self_check_failed: self.reachability.has_failed(),
+            router_is_rate_limited: self.reachability.rate_limited_routers(),
         };
         (
             ReportExtension {

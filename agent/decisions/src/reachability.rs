@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use onemac_core::delivery::PerVersion;
 use onemac_core::time::{Time, Timing};
 
 pub use self::self_check::{LOSSY_PEER_TIMEOUT, Traffic, UnresponsivePeers};
@@ -192,7 +193,14 @@ impl Reachability {
         known.map(|(address, router)| (address, router.is_reliable()))
     }
 
-    /// Records which routers reply to another host.
+    /// Returns, for each IP version, whether a router has been found to rate-limit its replies.
+    pub(crate) fn rate_limited_routers(&self) -> PerVersion<bool> {
+        let any =
+            |ipv6| self.routers().any(|(address, it)| address.is_ipv6() == ipv6 && it.is_rate_limited());
+        PerVersion { v4: any(false), v6: any(true) }
+    }
+
+    /// Records which routers reply to another host that has not found them rate-limited.
     pub(crate) fn record_peer_results(&mut self, now: Time, replies_to_peer: impl Fn(IpAddr) -> bool) {
         for (address, target) in &mut self.targets {
             let since = &mut target.replies_to_peer_since;

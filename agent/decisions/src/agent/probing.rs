@@ -24,8 +24,16 @@ impl Agent {
         let Agent { reachability, node, configs, .. } = self;
         reachability.record_peer_results(now, |router: IpAddr| {
             let mut peers = configs.active().hosts.iter().filter(|host| node.is_peer_alive(&host.name));
-            let router = router.to_string();
-            peers.any(|host| node.probe_results_for(&host.name).routers.get(&router) == Some(&true))
+            // A router with a rate limit may spend all of its replies on that peer, which says nothing about our link.
+            let is_limited = |host: &str| {
+                let limited = node.extras_of(host).router_is_rate_limited;
+                if router.is_ipv6() { limited.v6 } else { limited.v4 }
+            };
+            let address = router.to_string();
+            peers.any(|host| {
+                node.probe_results_for(&host.name).routers.get(&address) == Some(&true)
+                    && !is_limited(&host.name)
+            })
         });
         let verdict = self.reachability.verdict(now);
         if verdict != self.reachability() {

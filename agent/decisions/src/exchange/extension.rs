@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn extension_round_trips_and_preserves_run_ids() {
-        let extras = Extras { self_check_failed: true, generation: None };
+        let extras = Extras { self_check_failed: true, ..Extras::default() };
         let more = (ReportExtension { protocol_version: 9, ..ReportExtension::default() }, extras);
         let runs = vec![[1; 8], [2; 8]];
         let list = append(runs.clone(), &more);

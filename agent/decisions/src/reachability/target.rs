@@ -110,6 +110,11 @@ impl Target {
         self.lost_of_last(2) < if self.mac.is_some() { 2 } else { 1 }
     }
 
+    /// Whether it ignored a calibration burst. A link that fails during a calibration has the same effect.
+    pub fn is_rate_limited(&self) -> bool {
+        self.rate_limited_since.is_some()
+    }
+
     /// Whether it is neither failing nor lossy.
     pub fn is_reliable(&self) -> bool {
         self.failing_since.is_none() && !self.is_lossy
@@ -136,8 +141,6 @@ impl Target {
             && !is_delayed
             && self.failing_since.is_some_and(|since| now.since(since) >= LATE_REPLIES)
             && self.lost_of_last(4) > 0
-            // A link that fails during a calibration looks like a rate limit, but a limit lets some probes through.
-            && (self.rate_limited_since.is_none() || self.lost_of_last(8) == 8)
             && has_lasted(self.replies_to_peer_since)
             && (is_scattered || has_lasted(self.failing_since))
     }

@@ -93,6 +93,7 @@ fn self_check_is_inconclusive_if_router_rate_limits_bursts() {
         let ms = host.ms;
         host.run(10, |_| ms >= last_reply + 500 && std::mem::replace(&mut last_reply, ms) < ms);
     }
+    assert_eq!(host.reachability.rate_limited_routers(), PerVersion { v4: true, v6: false });
     host.hear_peer();
     host.run(200, |_| false);
     assert_eq!(host.verdict(), None);
@@ -193,6 +194,24 @@ fn link_that_fails_during_calibration_cuts_the_host_off() {
     let mut host = Host::new();
     host.run(12_000, |probe| probe == 1);
     assert!(host.reachability.is_cut_off(host.now(), false));
+}
+
+/// A handover over a link that delays frames would duplicate replies.
+#[test]
+fn late_replies_keep_a_host_from_being_cut_off() {
+    let mut host = Host::healthy();
+    let is_cut_off = |host: &Host| host.reachability.is_cut_off(host.now(), false);
+    for _ in 0..2000 {
+        host.run(10, |_| false);
+        let is_idle =
+            host.reachability.burst.is_none() && host.reachability.targets[&ROUTER].deadline.is_none();
+        if is_idle {
+            host.reachability.handle_reply(host.now(), ROUTER, ROUTER_MAC);
+        }
+        assert!(!is_cut_off(&host));
+    }
+    host.run(7000, |_| false);
+    assert!(is_cut_off(&host), "the replies are now lost rather than late");
 }
 
 #[test]

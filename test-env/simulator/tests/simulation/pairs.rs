@@ -139,6 +139,17 @@ fn outdated_checkpoint_causes_no_duplicate_ownership() {
     }
 }
 
+/// The router has fewer replies than the hosts have probes, so some hosts get none.
+#[test]
+fn hosts_that_share_a_rate_limited_router_keep_their_slices() {
+    for seed in 0..3 {
+        let mut world =
+            converged_cluster(&Config { seed, router: Router::RateLimited, ..config(5, Partition::Serve) });
+        let before = owned(&world);
+        assert_eq!(world.run(world.now + 60_000 * MS, |world| owned(world) != before), Ok(false));
+    }
+}
+
 #[test]
 fn router_gets_about_one_probe_a_second_while_the_peer_is_down() {
     for config in pairs(&ROUTERS) {
