@@ -8,10 +8,11 @@ use onemac_core::node::{Mutation, Partition, RULES};
 use onemac_sim::clock::MS;
 use onemac_sim::config::Config;
 use onemac_sim::fault::{PlannedFault, plan};
-use onemac_sim::run::run;
+use onemac_sim::run::run_to_end;
 use onemac_sim::scenarios::violations;
 use onemac_sim::shorten::shorten;
 use onemac_sim::summary::{Series, Summary, run_all};
+use onemac_sim::world::Severity;
 use onemac_testkit::progress;
 
 /// Number of other seeds with which the faults of a failing run are replayed.
@@ -47,6 +48,9 @@ struct Arguments {
     /// Print the full trace of the first seed's run. A failing run is first reduced to a minimal set of faults.
     #[arg(long)]
     tell: bool,
+    /// Do not reduce a failing run to a minimal set of faults, which can take a minute.
+    #[arg(long)]
+    no_shrink: bool,
     /// Disable a protocol rule, to verify that the simulator detects the resulting violation.
     #[arg(long, value_name = "RULE", value_parser = rules())]
     without: Option<Mutation>,
@@ -89,10 +93,11 @@ fn main() -> ExitCode {
     drop(shown);
     let tell = |config: &Config, plan: &[PlannedFault]| {
         if arguments.tell {
-            run(config, plan, true).trace.iter().for_each(|line| println!("{line}"));
+            run_to_end(config, plan, true).trace.iter().for_each(|line| println!("{line}"));
         }
     };
-    if let Some((seed, violation)) = summary.violations.first() {
+    let worst = summary.violations.iter().min_by_key(|(_, violation)| violation.severity);
+    if let Some((seed, violation)) = worst.filter(|_| !arguments.no_shrink) {
         let config = series.config(*seed);
         let (short, how) = shorten(&config, &plan(&config), violation);
         tell(&config, &short);
@@ -113,10 +118,10 @@ fn main() -> ExitCode {
         // bug is fixed.
         let others = violations(REPLAY_SEEDS, config.mutation, &short, &config);
         println!(
-            "with other dice the same faults break a promise in {} of {REPLAY_SEEDS} runs\n",
+            "with other random schedules the same faults violate an invariant in {} of {REPLAY_SEEDS} runs\n",
             others.len()
         );
-    } else {
+    } else if arguments.tell {
         let config = series.config(series.from);
         tell(&config, &plan(&config));
     }
@@ -160,8 +165,14 @@ fn print(summary: &Summary, seconds: f64) {
         excused.times,
         excused.lasted as f64 / 1e9
     );
-    println!("{} violations", summary.violations.len());
-    for (seed, violation) in &summary.violations {
-        println!("  seed {seed} {violation}");
+    for (severity, title) in [
+        (Severity::Safety, "safety violations"),
+        (Severity::PermanentOutage, "permanent outages"),
+        (Severity::Disruption, "disruptions of a healthy host"),
+        (Severity::TimeBound, "exceeded time bounds"),
+    ] {
+        let runs = || summary.violations.iter().filter(|(_, violation)| violation.severity == severity);
+        println!("{} {title}", runs().count());
+        runs().for_each(|(seed, violation)| println!("  seed {seed} {violation}"));
     }
 }

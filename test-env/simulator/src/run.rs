@@ -10,7 +10,7 @@ use crate::fault::PlannedFault;
 use crate::mask::Mask;
 use crate::name::name;
 use crate::rng::SimRng;
-use crate::world::{Counts, ToleratedOverlaps, Violation, World, max_hold_down};
+use crate::world::{Counts, Severity, ToleratedOverlaps, Violation, World, max_hold_down};
 
 /// Result of a run.
 #[derive(Clone, Debug)]
@@ -43,67 +43,136 @@ fn stability_period(config: &Config) -> SimTime {
     nanos(config.timing.expiry() * 2).max(reset_bound(config) + nanos(config.timing.heartbeat))
 }
 
-/// Runs a plan.
+/// Runs a plan until the first violation.
 pub fn run(config: &Config, plan: &[PlannedFault], tell: bool) -> Outcome {
-    let mut world = World::new(config.clone(), plan, Checks::new(config, plan));
-    world.trace = tell.then(Vec::new);
-    let mut healed = None;
-    let violation = phases(&mut world, plan.last().map_or(0, |last| last.at), &mut healed).err();
+    execute(config, plan, tell, false)
+}
+
+/// Runs a plan and returns its most severe violation. Only a safety violation or a permanent outage ends the run early,
+/// so that a lesser violation cannot hide either.
+pub fn run_to_end(config: &Config, plan: &[PlannedFault], tell: bool) -> Outcome {
+    execute(config, plan, tell, true)
+}
+
+fn execute(config: &Config, plan: &[PlannedFault], tell: bool, goes_on: bool) -> Outcome {
+    let mut run = Run {
+        world: World::new(config.clone(), plan, Checks::new(config, plan)),
+        goes_on,
+        lesser: Vec::new(),
+    };
+    run.world.trace = tell.then(Vec::new);
+    let result = run.fault_phase(plan.last().map_or(0, |last| last.at)).and_then(|()| run.recovery_phase());
+    let Run { mut world, lesser, .. } = run;
     Outcome {
         counts: world.counts.clone(),
         excused: world.tolerated_overlaps(),
-        healed,
+        healed: result.as_ref().ok().copied(),
         lasted: world.now,
-        violation,
+        violation: result.err().or_else(|| lesser.into_iter().min_by_key(|violation| violation.severity)),
         trace: world.trace.take().unwrap_or_default(),
     }
 }
 
-fn phases(world: &mut World, last_fault: SimTime, healed: &mut Option<SimTime>) -> Result<(), Violation> {
-    let config = world.config.clone();
-    // At least one host must serve in whatever state an admin leaves the cluster. A command for another host may take
-    // up to three seconds to arrive.
-    let left_alone =
-        if config.kind == RunKind::Admin { (config.recovery_bound() * 5 / 4).max(3300 * MS) } else { 0 };
-    world.run(config.fault_phase_ms * MS + left_alone, |_| false)?;
-    if config.kind == RunKind::Persistent {
-        world.run(last_fault.max(world.now) + liveness::bound(world) * 5 / 4, |_| false)?;
+/// A run in progress.
+struct Run {
+    world: World,
+    /// Whether the run continues after a violation that is less severe than a permanent outage.
+    goes_on: bool,
+    /// The violations after which it has continued.
+    lesser: Vec<Violation>,
+}
+
+impl Run {
+    /// Records a violation, or returns it if it ends the run.
+    fn record(&mut self, violation: Violation) -> Result<(), Violation> {
+        if !self.goes_on || violation.severity <= Severity::PermanentOutage {
+            return Err(violation);
+        }
+        self.lesser.push(violation);
+        Ok(())
     }
 
-    let start = world.now;
-    world.settle_config();
-    let returns = returning_hosts(world, &mut SimRng::new(config.seed, 4));
-    world.heal(|host| returns.contains(&host));
-    // A host that received no VIP traffic or had a fault is held down for longer each time, and some faults only become
-    // apparent after they have healed.
-    let is_held = |w: &World| (0..w.hosts.len()).any(|host| w.is_held_down(host));
-    let held_until = start + max_hold_down();
-    let mut start = start;
-    loop {
-        if is_held(world) && world.now < held_until {
-            world.run(held_until, |w| !is_held(w))?;
-            start = world.now;
+    /// Runs until `end` or until `done` returns `true`, and returns whether it did.
+    fn advance(&mut self, end: SimTime, done: impl Fn(&World) -> bool) -> Result<bool, Violation> {
+        loop {
+            match self.world.run(end, &done) {
+                Ok(is_done) => return Ok(is_done),
+                Err(violation) => self.record(violation)?,
+            }
         }
-        if !world.run(start + config.recovery_bound(), is_converged)? {
-            if is_held(world) && world.now < held_until {
+    }
+
+    fn violation(&self, severity: Severity, property: &'static str, text: String) -> Violation {
+        Violation { at: self.world.now, severity, property, text }
+    }
+
+    fn fault_phase(&mut self, last_fault: SimTime) -> Result<(), Violation> {
+        let config = self.world.config.clone();
+        // At least one host must serve in whatever state an admin leaves the cluster. A command for another host may take
+        // up to three seconds to arrive.
+        let left_alone =
+            if config.kind == RunKind::Admin { (config.recovery_bound() * 5 / 4).max(3300 * MS) } else { 0 };
+        self.advance(config.fault_phase_ms * MS + left_alone, |_| false)?;
+        if config.kind == RunKind::Persistent {
+            self.advance(last_fault.max(self.world.now) + liveness::bound(&self.world) * 5 / 4, |_| false)?;
+        }
+        // Healing the faults now would hide whether the outage ever ends. No timer is longer than the longest hold-down.
+        let end = self.world.now + max_hold_down();
+        if self.world.has_overdue_outage() && !self.advance(end, |w| !w.has_overdue_outage())? {
+            let text = describe_divergence(&self.world);
+            return Err(self.violation(
+                Severity::PermanentOutage,
+                "an outage ends while faults persist",
+                text,
+            ));
+        }
+        Ok(())
+    }
+
+    /// Heals all faults, and returns the time until every slice had its owner.
+    fn recovery_phase(&mut self) -> Result<SimTime, Violation> {
+        let config = self.world.config.clone();
+        let mut start = self.world.now;
+        self.world.settle_config();
+        let returns = returning_hosts(&self.world, &mut SimRng::new(config.seed, 4));
+        self.world.heal(|host| returns.contains(&host));
+        // A host that received no VIP traffic or had a fault is held down for longer each time, and some faults only become
+        // apparent after they have healed.
+        let is_held = |w: &World| (0..w.hosts.len()).any(|host| w.is_held_down(host));
+        let held_until = start + max_hold_down();
+        let may_wait = |w: &World| is_held(w) && w.now < held_until;
+        let mut is_late = false;
+        loop {
+            if may_wait(&self.world) {
+                self.advance(held_until, |w| !is_held(w))?;
+                start = self.world.now;
+            }
+            let end = if is_late { held_until + max_hold_down() } else { start + config.recovery_bound() };
+            if !self.advance(end, is_converged)? {
+                if may_wait(&self.world) {
+                    continue;
+                }
+                let severity = if is_late { Severity::PermanentOutage } else { Severity::TimeBound };
+                self.record(self.violation(severity, "healed in time", describe_divergence(&self.world)))?;
+                is_late = true;
                 continue;
             }
-            let text = describe_divergence(world);
-            return Err(Violation { at: world.now, property: "healed in time", text });
-        }
-        let whole_since = world.now;
-        // A datagram sent before the faults healed may disturb the cluster once more, but not for longer than the
-        // bound.
-        let patience = reset_bound(&config);
-        let unanswered =
-            |w: &World| w.now >= whole_since + patience && !w.missing_resets(patience).is_empty();
-        if !world.run(world.now + stability_period(&config), |w| !is_converged(w) || unanswered(w))? {
-            *healed = Some(whole_since - start);
-            return Ok(());
-        }
-        if is_converged(world) {
-            let text = describe_missing_resets(world, patience);
-            return Err(Violation { at: world.now, property: "clients of the dead are told", text });
+            let whole_since = self.world.now;
+            // A datagram sent before the faults healed may disturb the cluster once more, but not for longer than the
+            // bound.
+            let patience = reset_bound(&config);
+            let unanswered =
+                |w: &World| w.now >= whole_since + patience && !w.missing_resets(patience).is_empty();
+            if !self
+                .advance(whole_since + stability_period(&config), |w| !is_converged(w) || unanswered(w))?
+            {
+                return Ok(whole_since - start);
+            }
+            if is_converged(&self.world) {
+                let text = describe_missing_resets(&self.world, patience);
+                self.record(self.violation(Severity::TimeBound, "clients of the dead are told", text))?;
+                return Ok(whole_since - start);
+            }
         }
     }
 }

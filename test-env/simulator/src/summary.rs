@@ -8,7 +8,7 @@ use onemac_core::node::{Mutation, Partition};
 use crate::clock::SimTime;
 use crate::config::Config;
 use crate::fault::plan;
-use crate::run::run;
+use crate::run::run_to_end;
 use crate::world::{Counts, ToleratedOverlaps, Violation};
 
 /// Specifies which runs to execute.
@@ -59,7 +59,7 @@ pub struct Summary {
     pub healed: Vec<u32>,
     /// The longest recovery time.
     pub slowest: SimTime,
-    /// Invariant violations, sorted by seed.
+    /// The most severe violation of each run that had any, sorted by seed.
     pub violations: Vec<(u64, Violation)>,
 }
 
@@ -75,7 +75,7 @@ pub fn run_all(series: &Series, progress: impl Fn(u64) + Sync) -> Summary {
             }
             let seed = series.from + n;
             let config = series.config(seed);
-            let outcome = run(&config, &plan(&config), false);
+            let outcome = run_to_end(&config, &plan(&config), false);
             let Ok(mut total) = total.lock() else { return };
             total.runs += 1;
             for (kind, count) in &outcome.counts.faults {

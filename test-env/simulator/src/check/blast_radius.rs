@@ -19,7 +19,7 @@ use crate::fault::{Fault, HostSet, PlannedFault};
 use crate::mask::Mask;
 use crate::name::name;
 use crate::network::Impairment;
-use crate::world::{Host, Violation, World, WorldChange};
+use crate::world::{Host, Severity, Violation, World, WorldChange};
 
 /// Classifies a run for this check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -140,8 +140,8 @@ impl BlastRadiusChecker {
         }
     }
 
-    fn record_violation(&mut self, at: SimTime, text: String) {
-        let violation = Violation { at, property: self.property(), text };
+    fn record_violation(&mut self, at: SimTime, severity: Severity, text: String) {
+        let violation = Violation { at, severity, property: self.property(), text };
         self.found.get_or_insert(violation);
     }
 
@@ -157,7 +157,11 @@ impl BlastRadiusChecker {
             let (lost, is_empty) = self.lost.entry(host).or_default();
             *lost += usize::from(!std::mem::replace(is_empty, true));
             if *lost > self.costly {
-                self.record_violation(now, format!("{} begins a new incarnation", name(host)));
+                self.record_violation(
+                    now,
+                    Severity::Disruption,
+                    format!("{} begins a new incarnation", name(host)),
+                );
             }
         }
     }
@@ -166,7 +170,11 @@ impl BlastRadiusChecker {
     pub fn on_connections_cut(&mut self, host: usize, cut: &Mask, now: SimTime) {
         if self.is_protected(host) && self.costly == 0 {
             let slices: Vec<u32> = cut.iter().collect();
-            self.record_violation(now, format!("{} closes on its connections of {slices:?}", name(host)));
+            self.record_violation(
+                now,
+                Severity::Disruption,
+                format!("{} closes on its connections of {slices:?}", name(host)),
+            );
         }
     }
 
@@ -187,7 +195,11 @@ impl BlastRadiusChecker {
         for (i, host) in world.hosts.iter().enumerate() {
             let serves = host.node.as_ref().is_some_and(|node| node.state() == HostState::Serving);
             if self.is_protected(i) && host.node.is_some() && !open(host) {
-                self.record_violation(world.now, format!("the lease of {} has run out", name(i)));
+                self.record_violation(
+                    world.now,
+                    Severity::Disruption,
+                    format!("the lease of {} has run out", name(i)),
+                );
             } else if serves && open(host) {
                 self.whole |= 1 << i;
             }
@@ -238,7 +250,11 @@ impl BlastRadiusChecker {
             if world.now.saturating_sub(since) >= bound {
                 let ms = (world.now - since) / crate::clock::MS;
                 let whose = if is_lones { "the faulty host's" } else { "another's" };
-                self.record_violation(world.now, format!("slice {slice}, {whose}, is unserved for {ms} ms"));
+                self.record_violation(
+                    world.now,
+                    Severity::TimeBound,
+                    format!("slice {slice}, {whose}, is unserved for {ms} ms"),
+                );
             }
         }
     }

@@ -5,7 +5,7 @@ use onemac_core::report::{HostState, Report};
 use crate::clock::SimTime;
 use crate::mask::Mask;
 use crate::name::name;
-use crate::world::{Violation, World};
+use crate::world::{Severity, Violation, World};
 
 /// Checks that the core's claims cover the slices that the kernel accepts, once the agent knows the kernel's state.
 pub(super) fn check(world: &World, i: usize) -> Result<(), Violation> {
@@ -39,5 +39,10 @@ pub(super) fn check_published_report(world: &World, number: usize, report: &Repo
 
 fn violation(at: SimTime, host: usize, what: &str, slices: &Mask) -> Violation {
     let slices: Vec<u32> = slices.iter().collect();
-    Violation { at, property: "words cover deeds", text: format!("{} {what} {slices:?}", name(host)) }
+    Violation {
+        at,
+        severity: Severity::Safety,
+        property: "words cover deeds",
+        text: format!("{} {what} {slices:?}", name(host)),
+    }
 }

@@ -1,7 +1,7 @@
 //! Checks that a kernel fences itself, accepting no traffic later than one lease after its agent's last heartbeat.
 
 use crate::name::name;
-use crate::world::{Violation, World};
+use crate::world::{Severity, Violation, World};
 
 pub(super) fn check(world: &World, i: usize) -> Result<(), Violation> {
     let host = &world.hosts[i];
@@ -12,6 +12,7 @@ pub(super) fn check(world: &World, i: usize) -> Result<(), Violation> {
     let over = host.kernel.lease_until.since(bound).as_millis();
     Err(Violation {
         at: world.now,
+        severity: Severity::Safety,
         property: "a lease after the last heartbeat the kernel is silent",
         text: format!("the lease of {} ends {over} ms after that", name(i)),
     })

@@ -15,12 +15,14 @@ use crate::config::{Config, on_slowest_clock};
 use crate::mask::Mask;
 use crate::name::{index, name};
 use crate::network::Impairment;
-use crate::world::{Host, Violation, World};
+use crate::world::{Host, Severity, Violation, World};
 
 #[derive(Debug, Default)]
 pub(super) struct Liveness {
     /// Time of the last change, or the last time at which every servable slice was served.
     since: SimTime,
+    /// Whether the current outage has exceeded the bound.
+    pub is_overdue: bool,
 }
 
 /// Returns the time within which a host must notice that its routers only reply to other hosts, and hand over its
@@ -55,10 +57,16 @@ impl Liveness {
         }
         let unserved = if is_covered(world) { unserved(world) } else { Vec::new() };
         if unserved.is_empty() {
-            self.since = world.now;
-        } else if world.now - self.since > bound(world) {
+            (self.since, self.is_overdue) = (world.now, false);
+        } else if !self.is_overdue && world.now - self.since > bound(world) {
+            self.is_overdue = true;
             let text = format!("slices {unserved:?} are unserved for {} ms", (world.now - self.since) / MS);
-            return Err(Violation { at: world.now, property: "clients of a healthy host are served", text });
+            return Err(Violation {
+                at: world.now,
+                severity: Severity::TimeBound,
+                property: "clients of a healthy host are served",
+                text,
+            });
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use onemac_core::node::Partition;
 use crate::clock::{MS, SimTime};
 use crate::config::{Config, on_slowest_clock};
 use crate::name::name;
-use crate::world::{Violation, World};
+use crate::world::{Severity, Violation, World};
 
 #[derive(Debug, Default)]
 pub(super) struct Majority {
@@ -39,6 +39,7 @@ impl Majority {
         }
         Err(Violation {
             at: world.now,
+            severity: Severity::Safety,
             property: "a minority holds nothing",
             text: format!("{} accepts, with news of {count} of {all} hosts", name(host)),
         })

@@ -55,22 +55,30 @@ impl Observer for Checks {
         if moved != WorldChange::Nothing {
             resets::check(world)?;
         }
-        self.share.check(world, moved)?;
         let hosts = match moved {
             WorldChange::Nothing => return Ok(()),
             WorldChange::Kernel(host) => host..host + 1,
-            WorldChange::Time => {
-                self.served.check(world)?;
-                self.liveness.check(world)?;
-                0..world.hosts.len()
-            }
+            WorldChange::Time => 0..world.hosts.len(),
         };
         for host in hosts {
             fence::check(world, host)?;
             claims::check(world, host)?;
             self.majority.check(world, host)?;
         }
+        // These checks come last and report each finding once, so that a run can go on without missing anything else.
+        if let Err(violation) = self.share.check(world, moved) {
+            self.share.disarm();
+            return Err(violation);
+        }
+        if moved == WorldChange::Time {
+            self.served.check(world)?;
+            self.liveness.check(world)?;
+        }
         Ok(())
+    }
+
+    fn has_overdue_outage(&self) -> bool {
+        self.served.is_overdue || self.liveness.is_overdue
     }
 
     fn on_disturbance(&mut self, world: &World) {

@@ -12,7 +12,7 @@ use crate::clock::SimTime;
 use crate::config::Config;
 use crate::mask::Mask;
 use crate::name::name;
-use crate::world::{ToleratedOverlaps, Violation, World};
+use crate::world::{Severity, ToleratedOverlaps, Violation, World};
 
 /// Checker for slices that have two owners.
 #[derive(Debug, Default)]
@@ -62,6 +62,7 @@ impl OwnershipChecker {
                 let slices: Vec<u32> = both.iter().collect();
                 return Err(Violation {
                     at: world.now,
+                    severity: Severity::Safety,
                     property: "never two owners",
                     text: format!("{} and {} both accept {slices:?}", name(a.min(b)), name(a.max(b))),
                 });
@@ -105,6 +106,7 @@ impl OwnershipChecker {
                     }
                     return Err(Violation {
                         at: world.now,
+                        severity: Severity::Safety,
                         property: "one host serves a service of mode single",
                         text: format!("{} and {} both serve {}", name(a), name(b), service.name),
                     });

@@ -15,7 +15,7 @@ use onemac_decisions::agent::Agent;
 use crate::kernel::{InstalledSlices, Kernel};
 use crate::mask::Mask;
 use crate::name::name;
-use crate::world::{Violation, World};
+use crate::world::{Severity, Violation, World};
 
 pub(super) fn check(world: &World) -> Result<(), Violation> {
     for (i, host) in world.hosts.iter().enumerate() {
@@ -42,6 +42,7 @@ pub(super) fn check(world: &World) -> Result<(), Violation> {
             let slices: Vec<u32> = both.iter().collect();
             return Err(Violation {
                 at: world.now,
+                severity: Severity::Safety,
                 property: "no living connection is reset",
                 text: format!("{} resets what lives on {}: {slices:?}", name(o), name(i)),
             });

@@ -28,7 +28,7 @@ use onemac_decisions::core_config;
 
 pub use self::host::Host;
 use self::lists::ScanResult;
-pub use self::observer::{Observer, ToleratedOverlaps, Violation, WorldChange};
+pub use self::observer::{Observer, Severity, ToleratedOverlaps, Violation, WorldChange};
 pub use self::probes::max_hold_down;
 use self::router::RouterState;
 use crate::clock::{MS, SimTime, nanos};
@@ -288,7 +288,7 @@ impl World {
                 return Ok(true);
             }
         }
-        self.now = end;
+        self.now = self.now.max(end);
         Ok(false)
     }
 

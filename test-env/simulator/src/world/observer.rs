@@ -9,11 +9,26 @@ use super::World;
 use crate::clock::{MS, SimTime};
 use crate::mask::Mask;
 
+/// The classes of violations, from the most to the least severe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// A slice had two owners, a live connection was reset, or a rule that prevents this was broken.
+    Safety,
+    /// The cluster did not recover, however long the run went on.
+    PermanentOutage,
+    /// A healthy host lost its lease or its connections.
+    Disruption,
+    /// Recovery took longer than its bound.
+    TimeBound,
+}
+
 /// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// Time of the violation.
     pub at: SimTime,
+    /// Class of the violation.
+    pub severity: Severity,
     /// Name of the violated invariant.
     pub property: &'static str,
     /// Description of the violation.
@@ -79,6 +94,11 @@ pub trait Observer {
     /// Called when a host has stopped accepting traffic while it still had connections in these slices.
     fn on_connections_cut(&mut self, _host: usize, _cut: &Mask, _now: SimTime) {}
 
+    /// Returns whether an outage has exceeded its time bound and has not ended yet.
+    fn has_overdue_outage(&self) -> bool {
+        false
+    }
+
     /// Returns statistics on the split brain that has been tolerated so far because of a partition.
     fn tolerated_overlaps(&self) -> ToleratedOverlaps {
         ToleratedOverlaps::default()
@@ -91,6 +111,11 @@ struct NoopObserver;
 impl Observer for NoopObserver {}
 
 impl World {
+    /// Returns whether an outage has exceeded its time bound and has not ended yet.
+    pub fn has_overdue_outage(&self) -> bool {
+        self.observer.has_overdue_outage()
+    }
+
     /// Calls the observer with the world.
     pub(super) fn with_observer<T>(&mut self, look: impl FnOnce(&mut dyn Observer, &World) -> T) -> T {
         let mut observer = std::mem::replace(&mut self.observer, Box::new(NoopObserver));

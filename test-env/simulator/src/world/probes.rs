@@ -89,7 +89,7 @@ impl World {
     /// Returns whether a host is held down, because it reports a delivery failure or has not been free of faults for
     /// long enough.
     pub fn is_held_down(&self, host: usize) -> bool {
-        self.hosts[host].node.as_ref().is_some_and(|node| node.as_member().no_delivery || !node.is_stable())
+        self.hosts[host].node.as_ref().is_some_and(|node| node.has_delivery_failure() || !node.is_stable())
     }
 }
 
