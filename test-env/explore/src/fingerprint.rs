@@ -15,24 +15,33 @@ use serde::ser::{self, Serialize};
 use crate::config::Config;
 use crate::host::Host;
 
-/// Returns whether a field is omitted from all fingerprints, because it is constant during a run or implied by other
-/// fields.
+/// Fields that are omitted from all fingerprints, because they are constant during a run or implied by other fields.
+#[rustfmt::skip]
+const CONSTANT: [&str; 15] = [
+    "cluster", "timing", "partition", "definition", "me", "mac",
+    // No host tracks connections for the service. See [`Host`].
+    "connections", "orphans", "orphaned", "orphaned_until",
+    // Sequence numbers are reserved in blocks of ten thousand.
+    "seq_limit",
+    // Only the most recently requested change matters, so its ID is irrelevant.
+    "change_id", "id",
+    // This is either the number of reports that may still be sent before the next heartbeat (the limit of sixteen is
+    // never reached here) or the number of remaining connections (none are tracked).
+    "left",
+    // This is only displayed to operators.
+    "hold",
+];
+
+/// The field that records how long a peer has been responding.
+const CONSTANT_SINCE: &str = "constant_since";
+/// The field that records how long a host has been free of faults.
+const STABILITY: &str = "stability";
+
 fn is_constant(of: &str, field: &str) -> bool {
-    match field {
-        "cluster" | "timing" | "partition" | "definition" | "config" | "me" | "mac" => true,
-        // No host tracks connections for the service. See [`Host`].
-        "connections" | "orphans" | "orphaned" | "orphaned_until" => true,
-        // Sequence numbers are reserved in blocks of ten thousand.
-        "seq_limit" => true,
-        // Only the most recently requested change matters, so its ID is irrelevant.
-        "change_id" | "id" => of != "View",
-        // This is either the number of reports that may still be sent before the next heartbeat (the limit of sixteen
-        // is never reached here) or the number of remaining connections (none are tracked).
-        "left" => true,
-        "peers" => of == "Outbox",
-        // This is only displayed to operators.
-        "hold" => true,
-        _ => false,
+    match (of, field) {
+        ("View", "id") => false,
+        ("Outbox", "peers") => true,
+        _ => CONSTANT.contains(&field),
     }
 }
 
@@ -111,11 +120,13 @@ impl Fingerprinter {
     }
 
     fn field<T: ?Sized + Serialize>(&mut self, of: &str, name: &str, value: &T) -> Result<(), Never> {
+        #[cfg(test)]
+        tests::FIELDS.with_borrow_mut(|all| all.insert(name.to_owned()));
         // Only the majority policy depends on how long a peer has been responding.
-        let unused = name == "constant_since" && self.partition == Partition::Serve;
+        let unused = name == CONSTANT_SINCE && self.partition == Partition::Serve;
         // A report's `heard` field was evaluated on arrival, and its stamp is serialised separately.
         let store = self.in_node && of == "Report" && (name == "heard" || name == "stamp");
-        let spared = !self.complete && name == "soundness";
+        let spared = !self.complete && name == STABILITY;
         if is_constant(of, name) || unused || store || spared {
             return Ok(());
         }
@@ -138,7 +149,7 @@ fn time_horizons(timing: &Timing) -> ([(&'static str, i64); 5], i64) {
         // A host that has been silent for the expiry period is down.
         ("heard", ns(expiry)),
         // A host that receives no frames for this long is isolated.
-        ("ears", ns(silence)),
+        ("last_frame", ns(silence)),
         ("back", ns(back)),
         // This timestamp only matters for hosts with a different protocol version.
         ("candidate_since", 0),
@@ -380,3 +391,40 @@ macro_rules! elements {
 
 elements!(SerializeSeq: serialize_element, SerializeTuple: serialize_element,
           SerializeTupleStruct: serialize_field, SerializeTupleVariant: serialize_field);
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::store::Store;
+    use crate::world::World;
+
+    thread_local! {
+        /// The names of the fields that this thread has met.
+        pub(super) static FIELDS: RefCell<BTreeSet<String>> = RefCell::default();
+    }
+
+    /// If a field is renamed in the core, its rule silently stops applying and the searches no longer terminate.
+    #[test]
+    fn every_named_field_exists() {
+        let timing = Timing { heartbeat: Duration::from_millis(110), lease: Duration::from_millis(550) };
+        let config = Config {
+            timing,
+            partition: Partition::Serve,
+            mutation: None,
+            faults: 0,
+            kinds: Vec::new(),
+            once: false,
+            commands: false,
+            slow: 0,
+        };
+        assert!(World::settled(&mut Store::new(config, false)).is_ok());
+        let horizons = time_horizons(&timing).0.map(|(field, _)| field);
+        let named = CONSTANT.into_iter().chain(horizons).chain([CONSTANT_SINCE, STABILITY]);
+        let missing: Vec<&str> =
+            named.filter(|name| !FIELDS.with_borrow(|all| all.contains(*name))).collect();
+        assert!(missing.is_empty(), "a node has no fields {missing:?}");
+    }
+}

@@ -64,7 +64,7 @@ impl Node {
             Some(ill) => drop(self.health_failures.insert(service.clone(), ill)),
             None => drop(self.health_failures.remove(&service)),
         }
-        self.view_stale = true;
+        self.agreement.stale = true;
         self.outbox.queue_broadcast();
         self.emit(Event::Health { host: None, service, health_failure: why });
     }
@@ -77,7 +77,7 @@ impl Node {
 
     fn admin_changed(&mut self, changed: bool) {
         if changed {
-            self.view_stale = true;
+            self.agreement.stale = true;
             self.outbox.queue_broadcast();
             let drained = self.drained.iter().cloned().collect();
             self.emit(Event::AdminChange { host: None, weight: self.weight, drained });
@@ -105,7 +105,7 @@ impl Node {
     /// Returns the staged config and the hosts that have not received it yet.
     pub fn staged(&self) -> Option<(ConfigId, BTreeSet<String>)> {
         let id = self.staged_id()?;
-        let peers = self.peers.values().filter(|p| p.alive && !has_config(&p.report, id));
+        let peers = self.membership.peers.values().filter(|p| p.alive && !has_config(&p.report, id));
         Some((id, peers.map(|p| p.report.host.clone()).collect()))
     }
 
@@ -130,7 +130,7 @@ impl Node {
         let leads =
             |p: &super::membership::Peer| p.alive && p.report.config == id && p.report.state.is_serving();
         let all_have_it = waiting.is_empty() && self.has_listened(now);
-        if !all_have_it && !self.peers.values().any(leads) {
+        if !all_have_it && !self.membership.peers.values().any(leads) {
             return;
         }
         let Some(staged) = self.staged.take() else { return };
@@ -143,14 +143,14 @@ impl Node {
         }
         // Peers do not follow a joining host, because it may have switched before hearing from any of them.
         self.previous_config = self.serves().then_some((self.cluster.config, self.last_step));
-        slice_states::inherit(&mut self.held, &staged.sources, &staged.follow.services);
-        if let Some(pending) = &mut self.pending {
+        slice_states::inherit(&mut self.handover.held, &staged.sources, &staged.follow.services);
+        if let Some(pending) = &mut self.handover.pending {
             slice_states::inherit(&mut pending.target, &staged.sources, &staged.follow.services);
         }
-        self.ready.clear();
+        self.handover.ready.clear();
         self.cluster = staged.cluster.clone();
         // The caller supplies the new config's generation.
-        self.extras.remove(&self.me);
+        self.membership.extras.remove(&self.me);
         self.connections.follow = staged.follow.clone();
         // A new service starts out drained if all services were drained, or if all services whose traffic it takes over
         // were.
@@ -163,12 +163,12 @@ impl Node {
         self.health_failures.retain(|s, _| staged.cluster.service(s).is_some());
         self.holds.retain(|s| staged.cluster.service(s).is_some());
         self.outbox.resize(self.cluster.hosts.len());
-        self.tables.clear();
+        self.agreement.tables.clear();
         self.orphans.clear_lists(self.stamp.seq + 1);
-        self.view = None;
-        self.view_stale = true;
-        self.moves_stale = true;
-        self.agreed = false;
+        self.agreement.view = None;
+        self.agreement.stale = true;
+        self.handover.stale = true;
+        self.agreement.agreed = false;
         self.outbox.queue_broadcast();
         self.emit(Event::ConfigChanged);
         self.actions.push_back(Action::ConfigApplied(staged));

@@ -4,6 +4,8 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use serde::Serialize;
+
 use super::{Broken, Event, Node};
 use crate::ownership::Table;
 use crate::report::{Report, ServingRole};
@@ -36,35 +38,60 @@ impl Tables {
     }
 }
 
+/// This host's view, and whether its peers agree on it.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct Agreement {
+    pub view: Option<View>,
+    /// Sequence number of our first report that carries `view`.
+    pub view_seq: u64,
+    /// Sequence number of our first report in the current run of views that contain all hosts.
+    pub complete_view_seq: u64,
+    /// Sequence number of our last report before the latest heartbeat. It only affects when tables are computed.
+    #[serde(skip)]
+    pub before_beat: u64,
+    pub agreed: bool,
+    #[serde(skip)]
+    pub tables: Tables,
+    /// Whether the view must be recomputed because one of its inputs changed.
+    pub stale: bool,
+}
+
+impl Agreement {
+    /// Drops the view, so that the hosts have to agree on a new one.
+    pub(super) fn reset(&mut self) {
+        (self.view, self.stale, self.agreed) = (None, true, false);
+    }
+}
+
 impl Node {
     /// Recomputes the view from the live hosts and switches to it if it has changed.
     ///
     /// A joining host is a member that owns no slices. It takes part in agreement so that its later decisions are based
     /// on the view.
     pub(super) fn update_view(&mut self) {
-        if !self.view_stale {
+        if !self.agreement.stale {
             return;
         }
-        self.view_stale = false;
-        let peers = self.peers.iter().filter(|(_, p)| p.alive);
+        self.agreement.stale = false;
+        let peers = self.membership.peers.iter().filter(|(_, p)| p.alive);
         let same = peers.filter(|(_, p)| p.report.config == self.cluster.config);
         let mut members: BTreeMap<String, Member> =
             same.map(|(name, peer)| (name.clone(), member(&peer.report))).collect();
         members.insert(self.me.clone(), self.as_member());
         self.mark_last_resort(&mut members);
-        if self.view.as_ref().is_some_and(|v| v.members == members) {
+        if self.agreement.view.as_ref().is_some_and(|v| v.members == members) {
             return;
         }
         let view = View::new(&self.cluster, members);
         let hosts = view.members.keys().cloned().collect();
         self.emit(Event::ViewChanged { view: view.id, hosts });
         if !self.view_is_complete() {
-            self.complete_view_seq = self.stamp.seq + 1;
+            self.agreement.complete_view_seq = self.stamp.seq + 1;
         }
-        self.view = Some(view);
-        self.agreed = false;
-        self.moves_stale = true;
-        self.view_seq = self.stamp.seq + 1;
+        self.agreement.view = Some(view);
+        self.agreement.agreed = false;
+        self.handover.stale = true;
+        self.agreement.view_seq = self.stamp.seq + 1;
         self.outbox.queue_broadcast();
     }
 
@@ -86,14 +113,14 @@ impl Node {
     /// A host starts holding a service once it accepts all of its slices, and stops once it accepts none and another
     /// host is the owner. As a result, the holder never changes in the middle of a move.
     pub(super) fn update_holds(&mut self) {
-        if self.pending.is_some() {
+        if self.handover.pending.is_some() {
             return;
         }
         let mut holds = self.holds.clone();
         for service in self.cluster.services.iter().filter(|s| s.mode == Mode::Single { preempt: false }) {
             let Some(table) = self.table(&service.name) else { continue };
             let mine = table.owner(0) == Some(self.me.as_str());
-            let accepted = self.held.get(&service.name).map_or(0, |held| held.accepted.len());
+            let accepted = self.handover.held.get(&service.name).map_or(0, |held| held.accepted.len());
             match mine {
                 true if accepted == table.slice_count() => drop(holds.insert(service.name.clone())),
                 false if accepted == 0 => drop(holds.remove(&service.name)),
@@ -102,23 +129,26 @@ impl Node {
         }
         if holds != self.holds {
             self.holds = holds;
-            self.view_stale = true;
+            self.agreement.stale = true;
             self.outbox.queue_broadcast();
         }
     }
 
     /// Computes the tables for the current view, unless they are cached.
     pub(super) fn update_tables(&mut self) {
-        let Some(view) = self.view.as_ref().filter(|v| self.tables.view_id != Some(v.id)) else { return };
-        self.tables.view_id = Some(view.id);
+        let Some(view) = self.agreement.view.as_ref().filter(|v| self.agreement.tables.view_id != Some(v.id))
+        else {
+            return;
+        };
+        self.agreement.tables.view_id = Some(view.id);
         let without_incarnation =
             |(h, m): (&String, &Member)| (h.clone(), Member { incarnation: 0, ..m.clone() });
         let shares: Shares = view.members.iter().map(without_incarnation).collect();
-        match self.tables.kept.iter().position(|(of, _)| *of == shares) {
-            Some(i) => self.tables.kept[..=i].rotate_right(1),
+        match self.agreement.tables.kept.iter().position(|(of, _)| *of == shares) {
+            Some(i) => self.agreement.tables.kept[..=i].rotate_right(1),
             None => {
-                self.tables.kept.insert(0, (shares, view.tables(&self.cluster)));
-                self.tables.kept.truncate(TABLES_KEPT);
+                self.agreement.tables.kept.insert(0, (shares, view.tables(&self.cluster)));
+                self.agreement.tables.kept.truncate(TABLES_KEPT);
             }
         }
     }
@@ -127,10 +157,10 @@ impl Node {
     ///
     /// A host with a different config never shares our view. It must instead hold no slices and know that we do.
     pub(super) fn everyone_agrees(&self) -> bool {
-        let Some(view) = &self.view else { return false };
+        let Some(view) = &self.agreement.view else { return false };
         let entry = self.view_entry_seq();
         !self.unlisted_hosts_serve()
-            && self.peers.values().filter(|p| p.alive).all(|p| {
+            && self.membership.live_peers().all(|p| {
                 let r = &p.report;
                 let same = if r.config == self.cluster.config {
                     r.view == Some(view.id)
@@ -144,7 +174,7 @@ impl Node {
 
     /// Returns the sequence number that a peer must acknowledge to prove that it knows we entered the view.
     pub(super) fn view_entry_seq(&self) -> u64 {
-        if self.is_rule_disabled(Broken::StaleAcks) { 0 } else { self.view_seq }
+        if self.is_rule_disabled(Broken::StaleAcks) { 0 } else { self.agreement.view_seq }
     }
 
     /// Returns whether our view counts as a vote, which requires it to contain every live peer that may hold slices.
@@ -154,7 +184,7 @@ impl Node {
                 && peer.report.serving_role() == ServingRole::Serving
                 && !view.members.contains_key(name)
         };
-        !self.peers.iter().any(outside) || self.is_rule_disabled(Broken::AlwaysVote)
+        !self.membership.peers.iter().any(outside) || self.is_rule_disabled(Broken::AlwaysVote)
     }
 }
 

@@ -86,6 +86,16 @@ pub struct Checkpoint {
     pub no_frame: Duration,
 }
 
+/// The checkpoints that this agent has written or resumed from.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct Checkpoints {
+    /// The time until which the member list of the checkpoint that this agent resumed from may be outdated.
+    pub unproven_until: Option<Time>,
+    pub saved: Option<Box<Checkpoint>>,
+    /// The checkpoint for an agent that comes back after a leave in which no host took over.
+    pub on_exit: Option<Box<Checkpoint>>,
+}
+
 impl Node {
     /// Returns whether this agent can continue the previous agent's incarnation.
     pub(super) fn can_resume(&self, now: Time, checkpoint: &Checkpoint, lease_until: Option<Time>) -> bool {
@@ -107,31 +117,31 @@ impl Node {
             self.health_failures =
                 me.unhealthy.iter().map(|service| (service.clone(), BEFORE_RESTART.into())).collect();
             self.holds = me.holds.clone();
-            self.delivery_health = new_delivery_health(self.timing.heartbeat, me.no_delivery, now);
+            self.delivery.health = new_delivery_health(self.timing.heartbeat, me.no_delivery, now);
         }
         (self.lease.granted, self.lease.confirmed) = (lease_until, lease_until);
-        self.isolated = false;
-        self.last_frame = now - checkpoint.no_frame;
-        self.connections.update_from_kernel(now, &self.held);
+        self.isolation.isolated = false;
+        self.isolation.last_frame = now - checkpoint.no_frame;
+        self.connections.update_from_kernel(now, &self.handover.held);
         for (name, member) in members.iter().filter(|(name, _)| **name != self.me) {
             let known = known.get(name).copied();
             let report = Arc::new(self.placeholder_report(name, member, known.unwrap_or_default().heard));
-            self.peers.insert(name.clone(), Peer::from_checkpoint(now, report, true, known));
+            self.membership.peers.insert(name.clone(), Peer::from_checkpoint(now, report, true, known));
         }
         for (name, stamp) in down {
             let report = Report::minimal(name.clone(), stamp, self.cluster.config, HostState::Left);
             let known = self.expired_ack();
-            self.peers.insert(name, Peer::from_checkpoint(now, Arc::new(report), false, known));
+            self.membership.peers.insert(name, Peer::from_checkpoint(now, Arc::new(report), false, known));
         }
-        (self.view_seq, self.complete_view_seq) = (seq_limit + 1, seq_limit + 1);
+        (self.agreement.view_seq, self.agreement.complete_view_seq) = (seq_limit + 1, seq_limit + 1);
         // The previous agent may have been in contact with a majority until just now.
-        self.majority_heard = now;
+        self.quorum.majority_heard = now;
         if members.len() < self.cluster.hosts.len() {
-            self.checkpoint_unproven_until = Some(now + self.timing.expiry());
+            self.checkpoints.unproven_until = Some(now + self.timing.expiry());
         }
-        self.view = Some(View::new(&self.cluster, members));
+        self.agreement.view = Some(View::new(&self.cluster, members));
         self.update_tables();
-        self.view_stale = true;
+        self.agreement.stale = true;
         self.outbox.queue_broadcast();
         self.emit(Event::Resumed { incarnation });
     }
@@ -139,8 +149,8 @@ impl Node {
     /// Returns whether a host may be serving that is missing from the checkpoint, because it joined while no checkpoint
     /// could be written. After one expiry period, either that host has been heard from or its lease has expired.
     pub(super) fn may_have_missed_a_join(&mut self, now: Time) -> bool {
-        self.checkpoint_unproven_until.take_if(|until| now >= *until);
-        self.checkpoint_unproven_until.is_some() && !self.view_is_complete()
+        self.checkpoints.unproven_until.take_if(|until| now >= *until);
+        self.checkpoints.unproven_until.is_some() && !self.view_is_complete()
     }
 
     /// Returns whether this agent resumed a previous agent's incarnation and sent its first report within the last
@@ -171,22 +181,25 @@ impl Node {
     }
 
     fn down_peers(&self) -> BTreeMap<String, Stamp> {
-        let gone = self.peers.iter().filter(|(_, p)| !p.alive);
+        let gone = self.membership.peers.iter().filter(|(_, p)| !p.alive);
         gone.map(|(name, p)| (name.clone(), p.stamp)).collect()
     }
 
     /// Saves the checkpoint for the next agent. This must happen before sending the report that depends on it.
     pub(super) fn save_checkpoint(&mut self) {
         // Just after a config change, there may be live hosts outside the view, which the next agent would miss.
-        let view =
-            self.view.as_ref().filter(|v| self.phase == Phase::Serving && self.view_covers_serving_peers(v));
+        let view = self
+            .agreement
+            .view
+            .as_ref()
+            .filter(|v| self.phase == Phase::Serving && self.view_covers_serving_peers(v));
         let Some(view) = view else {
-            if self.saved_checkpoint.take().is_some() {
+            if self.checkpoints.saved.take().is_some() {
                 self.actions.push_back(Action::SaveCheckpoint(None));
             }
             return;
         };
-        if let Some(known) = &self.saved_checkpoint
+        if let Some(known) = &self.checkpoints.saved
             && known.incarnation == self.stamp.incarnation
             && known.seq_limit > self.stamp.seq
             && known.config == self.cluster.config
@@ -200,18 +213,18 @@ impl Node {
             return;
         }
         let checkpoint = Box::new(self.new_checkpoint(view));
-        self.saved_checkpoint = Some(checkpoint.clone());
+        self.checkpoints.saved = Some(checkpoint.clone());
         self.actions.push_back(Action::SaveCheckpoint(Some(checkpoint)));
     }
 
     /// Returns the most recently saved checkpoint.
     pub fn saved_checkpoint(&self) -> Option<Box<Checkpoint>> {
-        self.saved_checkpoint.clone()
+        self.checkpoints.saved.clone()
     }
 
     /// Returns the checkpoint for an immediate restart: the saved checkpoint plus the peers' acknowledgements.
     pub fn checkpoint(&self) -> Option<Box<Checkpoint>> {
-        let checkpoint = self.saved_checkpoint.clone()?;
+        let checkpoint = self.checkpoints.saved.clone()?;
         Some(if self.is_rule_disabled(Broken::RestartLosesAcks) {
             checkpoint
         } else {
@@ -221,12 +234,13 @@ impl Node {
 
     /// Returns the checkpoint for an agent that comes back after a leave in which no other host took over.
     pub(super) fn checkpoint_after_leave(&self) -> Option<Box<Checkpoint>> {
-        let view = self.view.as_ref().filter(|view| self.view_covers_serving_peers(view))?;
+        let view = self.agreement.view.as_ref().filter(|view| self.view_covers_serving_peers(view))?;
         Some(self.with_acks(Box::new(self.new_checkpoint(view))))
     }
 
     fn with_acks(&self, mut checkpoint: Box<Checkpoint>) -> Box<Checkpoint> {
         checkpoint.known = self
+            .membership
             .peers
             .iter()
             .filter(|(_, p)| p.alive)
@@ -236,7 +250,7 @@ impl Node {
                 Some((name.clone(), known))
             })
             .collect();
-        checkpoint.no_frame = self.last_step.since(self.last_frame);
+        checkpoint.no_frame = self.last_step.since(self.isolation.last_frame);
         checkpoint
     }
 
@@ -263,7 +277,7 @@ impl Node {
     /// when it will declare them down.
     fn silent_peers(&self) -> BTreeMap<String, PeerAckState> {
         let is_silent = |p: &Peer| p.alive && self.last_step.since(p.heard) >= self.timing.silence_timeout();
-        let silent = self.peers.iter().filter(|(_, p)| is_silent(p));
+        let silent = self.membership.peers.iter().filter(|(_, p)| is_silent(p));
         let known = |p: &Peer| Some(PeerAckState { heard: p.ack(), ..self.expired_ack()? });
         silent.filter_map(|(name, p)| Some((name.clone(), known(p)?))).collect()
     }

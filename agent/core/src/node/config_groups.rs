@@ -48,38 +48,43 @@ impl UnlistedHost {
 impl Node {
     /// Processes a report from a host that our config does not list.
     pub(super) fn handle_unlisted_report(&mut self, now: Time, report: Arc<Report>, stamp: Stamp) {
-        let is_news = self.unlisted_hosts.get(&report.host).is_none_or(|known| known.stamp < stamp);
+        let is_news =
+            self.membership.unlisted_hosts.get(&report.host).is_none_or(|known| known.stamp < stamp);
         if !is_news
             || report.config == self.cluster.config
             || self.protocol_version(&report.host) < UNLISTED_HOSTS_VERSION
         {
             return;
         }
-        self.moves_stale = true;
+        self.handover.stale = true;
         match report.state {
-            HostState::Left => drop(self.unlisted_hosts.remove(&report.host)),
+            HostState::Left => drop(self.membership.unlisted_hosts.remove(&report.host)),
             _ => drop(
-                self.unlisted_hosts.insert(report.host.clone(), UnlistedHost { report, stamp, heard: now }),
+                self.membership
+                    .unlisted_hosts
+                    .insert(report.host.clone(), UnlistedHost { report, stamp, heard: now }),
             ),
         }
     }
 
     /// Removes unlisted hosts that have been silent for an expiry period or have become peers through a new config.
     pub(super) fn expire_unlisted_hosts(&mut self, now: Time) {
-        let (expiry, peers) = (self.expiry(), &self.peers);
+        let (expiry, peers) = (self.expiry(), &self.membership.peers);
         let is_named = |host: &String| peers.get(host).is_some_and(|peer| peer.alive);
-        self.unlisted_hosts.retain(|host, outsider| now.since(outsider.heard) < expiry && !is_named(host));
+        self.membership
+            .unlisted_hosts
+            .retain(|host, unlisted| now.since(unlisted.heard) < expiry && !is_named(host));
     }
 
     /// Returns the reports of all other live hosts in this cluster, regardless of their config.
     pub(super) fn live_reports(&self) -> impl Iterator<Item = &Report> {
-        let peers = self.peers.values().filter(|peer| peer.alive).map(|peer| &*peer.report);
-        peers.chain(self.unlisted_hosts.values().map(|outsider| &*outsider.report))
+        let peers = self.membership.live_peers().map(|peer| &*peer.report);
+        peers.chain(self.membership.unlisted_hosts.values().map(|unlisted| &*unlisted.report))
     }
 
     /// Returns the live hosts that our config does not list, with the config that each one is running.
     pub fn unlisted_hosts(&self) -> impl Iterator<Item = (&String, ConfigId)> {
-        self.unlisted_hosts.iter().map(|(host, outsider)| (host, outsider.report.config))
+        self.membership.unlisted_hosts.iter().map(|(host, unlisted)| (host, unlisted.report.config))
     }
 
     /// Returns whether `mac` belongs to a live host in this cluster that our config does not list.
@@ -89,8 +94,8 @@ impl Node {
 
     /// Returns whether another host, with any config, is running an agent and is not leaving.
     pub fn is_host_running(&self, host: &str) -> bool {
-        let outsider = self.unlisted_hosts.get(host).map(|outsider| &*outsider.report);
-        self.live_report(host).or(outsider).is_some_and(|report| report.state != HostState::Leaving)
+        let unlisted = self.membership.unlisted_hosts.get(host).map(|unlisted| &*unlisted.report);
+        self.live_report(host).or(unlisted).is_some_and(|report| report.state != HostState::Leaving)
     }
 
     /// Returns whether this host must keep listening for hosts with a different config, which take longer to detect
@@ -105,14 +110,17 @@ impl Node {
             self.live_reports()
                 .any(|r| (r.config == ours) == by_ours && r.serving_role() == ServingRole::Serving)
         };
-        let long = serves(false) || self.follows_crash;
+        let long = serves(false) || self.joining.follows_crash;
         let enough = if long { self.expiry() } else { self.timing.heartbeat * DISCOVERY_HEARTBEATS };
-        !self.has_served && now.since(since) < enough && !serves(true)
+        !self.joining.has_served && now.since(since) < enough && !serves(true)
     }
 
     /// Returns whether any host that our config does not list is serving.
     pub(super) fn unlisted_hosts_serve(&self) -> bool {
-        self.unlisted_hosts.values().any(|outsider| outsider.report.serving_role() == ServingRole::Serving)
+        self.membership
+            .unlisted_hosts
+            .values()
+            .any(|unlisted| unlisted.report.serving_role() == ServingRole::Serving)
     }
 
     /// Returns the hosts whose config prevents us from serving, if any.
@@ -129,31 +137,31 @@ impl Node {
             report.state != HostState::Leaving || report.serving_role() == ServingRole::Serving
         };
         let alive: Vec<&Report> = self.live_reports().filter(votes).collect();
-        let mut parties: BTreeMap<ConfigId, Vec<&Report>> = BTreeMap::new();
+        let mut groups: BTreeMap<ConfigId, Vec<&Report>> = BTreeMap::new();
         for report in alive.iter().filter(|r| r.config != ours && !self.will_agree_on_config(r)) {
-            parties.entry(report.config).or_default().push(report);
+            groups.entry(report.config).or_default().push(report);
         }
         let serves =
-            |party: &[&Report]| party.iter().any(|report| report.serving_role() == ServingRole::Serving);
+            |group: &[&Report]| group.iter().any(|report| report.serving_role() == ServingRole::Serving);
         let with_us: Vec<&Report> = alive.iter().filter(|r| r.config == ours).copied().collect();
         let (we_serve, our_size) = (self.serves() || serves(&with_us), 1 + with_us.len());
         // All hosts must apply the same rule, or the config groups could end up waiting for each other.
         let all_compare =
             alive.iter().all(|report| self.protocol_version(&report.host) >= GENERATIONS_VERSION);
-        let generation = |party: &[&Report]| self.newest_generation(party.iter().map(|report| &report.host));
+        let generation = |group: &[&Report]| self.newest_generation(group.iter().map(|report| &report.host));
         let our_generation = generation(&with_us).max(self.extras_of(&self.me).generation);
         let all: Vec<Generation> =
-            parties.values().map(|party| generation(party)).chain([our_generation]).flatten().collect();
+            groups.values().map(|group| generation(group)).chain([our_generation]).flatten().collect();
         let is_current = |generation: Option<Generation>| {
             !all_compare || generation.is_none_or(|it| !all.iter().any(|other| other.supersedes(it)))
         };
         let our_rank = (is_current(our_generation), our_size, we_serve, ours);
-        let wins = |(id, party): &(&ConfigId, &Vec<&Report>)| {
-            let they_serve = serves(party);
+        let wins = |(id, group): &(&ConfigId, &Vec<&Report>)| {
+            let they_serve = serves(group);
             let may_win = they_serve || !we_serve;
-            may_win && (is_current(generation(party)), party.len(), they_serve, **id) > our_rank
+            may_win && (is_current(generation(group)), group.len(), they_serve, **id) > our_rank
         };
-        let (_, winner) = parties.iter().find(wins)?;
+        let (_, winner) = groups.iter().find(wins)?;
         Some(winner.iter().map(|report| report.host.clone()).collect())
     }
 
@@ -173,10 +181,10 @@ impl Node {
     pub(super) fn yield_if_outvoted(&mut self, now: Time) -> bool {
         if let Some(hosts) = self.outvoted_by().filter(|_| !self.yields()) {
             self.emit(Event::Outvoted { hosts: hosts.clone() });
-            self.hold = Some(HoldReason::Config { hosts });
+            self.joining.hold = Some(HoldReason::Config { hosts });
             self.yield_to_config(now);
         }
-        let newer = self.serving_newer_version_hosts();
+        let newer = self.other_versions.serving_newer_hosts();
         if newer.is_empty() {
             return false;
         }

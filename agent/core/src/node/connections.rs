@@ -158,7 +158,7 @@ impl Node {
     /// Handles the result of a conntrack scan.
     pub(super) fn handle_scan(&mut self, scan: &ConntrackScan) {
         let before = self.connections.left;
-        self.moves_stale |= self.connections.handle_scan(scan, &self.cluster);
+        self.handover.stale |= self.connections.handle_scan(scan, &self.cluster);
         if (before.connections == 0) != (scan.left.connections == 0) {
             self.outbox.queue_broadcast();
         }

@@ -10,6 +10,8 @@
 
 use core::time::Duration;
 
+use serde::Serialize;
+
 use super::membership::Peer;
 use super::{Broken, Event, Node};
 use crate::delivery::{Arrival, Delivery, IpVersion};
@@ -23,19 +25,30 @@ const FALL: u8 = 3;
 const RISE: u8 = 20;
 
 /// Creates the flap-damped state that tracks whether client traffic reaches this host.
-pub(super) fn new_delivery_health(heartbeat: Duration, blind: bool, now: Time) -> Health {
-    Health::with_state(rules(heartbeat), !blind, now)
+pub(super) fn new_delivery_health(heartbeat: Duration, has_failed: bool, now: Time) -> Health {
+    Health::with_state(rules(heartbeat), !has_failed, now)
 }
 
 fn rules(heartbeat: Duration) -> Rules {
     Rules { interval: heartbeat, fall: FALL, rise: RISE }
 }
 
+/// Whether client traffic reaches this host.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct DeliveryState {
+    /// The delivery probes that reach this host.
+    pub probes: Delivery,
+    /// Whether client traffic reaches this host, based on `probes`. This is not serialised because it contains
+    /// timestamps and state exploration does not use probes.
+    #[serde(skip)]
+    pub health: Health,
+}
+
 impl Node {
     /// Records which delivery probes currently reach this host.
-    pub(super) fn set_delivery(&mut self, sight: Delivery) {
-        if self.delivery != sight {
-            self.delivery = sight;
+    pub(super) fn set_delivery(&mut self, probes: Delivery) {
+        if self.delivery.probes != probes {
+            self.delivery.probes = probes;
             self.outbox.queue_broadcast();
         }
     }
@@ -44,18 +57,18 @@ impl Node {
     pub fn peer_misses_our_probes(&self) -> bool {
         let misses =
             |p: &Peer| IpVersion::BOTH.iter().any(|v| !p.report.delivery.receives_from(&self.me, *v));
-        self.peers.values().any(|p| p.alive && misses(p))
+        self.membership.peers.values().any(|p| p.alive && misses(p))
     }
 
     /// Returns whether this host has concluded that it receives no client traffic.
     pub fn has_delivery_failure(&self) -> bool {
-        self.delivery_health.state() == State::Unhealthy
+        self.delivery.health.state() == State::Unhealthy
     }
 
     /// Carries the delivery state over to a new incarnation. The gap between incarnations does not count as a check
     /// timeout.
     pub(super) fn carry_over_delivery_health(&mut self, now: Time) {
-        self.delivery_health = self.delivery_health.clone().resume_with(rules(self.timing.heartbeat), now);
+        self.delivery.health = self.delivery.health.clone().resume_with(rules(self.timing.heartbeat), now);
     }
 
     /// Updates the delivery state on every heartbeat. A joining host keeps its state, because it may not have heard
@@ -64,8 +77,8 @@ impl Node {
         let unreached =
             if self.serves() { self.only_peers_receive_traffic() } else { self.has_delivery_failure() };
         let sees = !unreached || self.is_rule_disabled(Broken::ServeWithoutDelivery);
-        if self.delivery_health.record_check(now, sees).is_some() {
-            self.view_stale = true;
+        if self.delivery.health.record_check(now, sees).is_some() {
+            self.agreement.stale = true;
             self.outbox.queue_broadcast();
             self.emit(Event::DeliveryChanged { no_delivery: self.has_delivery_failure() });
         }
@@ -75,7 +88,8 @@ impl Node {
     fn only_peers_receive_traffic(&self) -> bool {
         let missed = |version: &IpVersion| {
             let mut others = self.serving_peers().peekable();
-            others.peek().is_some() && others.all(|p| !self.delivery.receives_from(&p.report.host, *version))
+            others.peek().is_some()
+                && others.all(|p| !self.delivery.probes.receives_from(&p.report.host, *version))
         };
         IpVersion::BOTH.iter().filter(|v| missed(v)).any(|v| self.peer_receives_traffic(*v))
     }
@@ -86,7 +100,7 @@ impl Node {
             let sees_third =
                 || self.serving_peers().any(|p| p.report.host != other.report.host && sees(&p.report.host));
             let has_clients = || other.report.delivery.arrival == Arrival::Clients;
-            match self.delivery.arrival {
+            match self.delivery.probes.arrival {
                 // This host drops the peers' probes or cannot reply to clients, so its own probes may be lost too.
                 Arrival::Dropped => sees(&self.me) || sees_third() || has_clients(),
                 Arrival::Unknown => sees_third(),
@@ -97,6 +111,6 @@ impl Node {
     }
 
     fn serving_peers(&self) -> impl Iterator<Item = &Peer> {
-        self.peers.values().filter(|p| p.alive && p.report.state.is_serving())
+        self.membership.peers.values().filter(|p| p.alive && p.report.state.is_serving())
     }
 }

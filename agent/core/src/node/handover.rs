@@ -51,31 +51,89 @@ struct PeerSlices {
     moving: SliceSet,
 }
 
+/// The slices in this host's kernel, and the changes to them that are in progress.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct Handover {
+    /// An upper bound on the slices that the kernel holds.
+    pub held: SliceStates,
+    /// A lower bound on the slices that the kernel accepts when another host relays them.
+    pub ready: Claims,
+    pub pending: Option<Pending>,
+    pub change_id: u64,
+    pub retry_at: Option<Time>,
+    /// Whether the kernel rejected a change. Its state is then unknown, so the next change is sent unconditionally.
+    pub refused: bool,
+    /// Slices that we relay and that another host has since claimed. We make no further decisions about them.
+    pub handed: Claims,
+    /// When to stop relaying the `handed` slices.
+    pub relay_until: Option<Time>,
+    /// Whether the handover must be re-evaluated because one of its inputs changed.
+    pub stale: bool,
+    /// Deadline for new owners to become ready for the slices that we are handing over.
+    pub deadline: Option<Time>,
+}
+
+impl Handover {
+    /// Stops relaying slices [`RELAY_TAIL`] after their new owner has acquired them.
+    fn end_relays(&mut self, now: Time) {
+        match self.relay_until {
+            _ if self.handed.values().all(SliceSet::is_empty) => self.relay_until = None,
+            None => self.relay_until = Some(now + RELAY_TAIL),
+            // `until` remains in the past until the kernel has stopped relaying.
+            Some(until) if now >= until => self.stale = true,
+            Some(_) => {}
+        }
+    }
+
+    /// Returns whether all connections in moved slices have finished on this host.
+    pub(super) fn connections_drained(&self) -> bool {
+        self.pending.is_none() && self.held.values().all(|h| h.connection_only_slices().is_empty())
+    }
+
+    /// Records which of our relayed slices another host now claims. This host makes no further decisions about them.
+    pub(super) fn record_handed_over(&mut self, report: &Report) {
+        for (service, held) in &self.held {
+            let taken = held.all_relaying().intersection(service_slices(&report.claims, service));
+            if !taken.is_empty() {
+                self.handed.entry(service.clone()).or_default().union_with(&taken);
+            }
+        }
+    }
+
+    /// Returns the slices that we accept and will still accept after the pending change. Lists for slices that we
+    /// release can become incomplete immediately.
+    pub(super) fn retained_slices(&self, service: &str) -> SliceSet {
+        let target = self.pending.as_ref().map_or(&self.held, |pending| &pending.target);
+        target.get(service).map(|held| held.accepted.clone()).unwrap_or_default()
+    }
+}
+
 impl Node {
     /// Handles the result of a kernel change.
     pub(super) fn handle_commit(&mut self, now: Time, change: u64, ok: bool) {
-        if self.pending.as_ref().is_none_or(|p| p.id != change) {
+        if self.handover.pending.as_ref().is_none_or(|p| p.id != change) {
             return;
         }
-        let Some(done) = self.pending.take() else { return };
-        self.moves_stale = true;
+        let Some(done) = self.handover.pending.take() else { return };
+        self.handover.stale = true;
         if !ok {
             self.emit(Event::KernelRefused);
-            self.refused = true;
-            self.retry_at = Some(now + self.timing.heartbeat);
+            self.handover.refused = true;
+            self.handover.retry_at = Some(now + self.timing.heartbeat);
             return;
         }
-        self.held = done.target;
-        self.ready = slice_states::select_per_service(&self.held, |h| h.incoming.clone());
-        let relaying = slice_states::select_per_service(&self.held, ServiceSlices::all_relaying);
-        self.handed
+        self.handover.held = done.target;
+        self.handover.ready = slice_states::select_per_service(&self.handover.held, |h| h.incoming.clone());
+        let relaying = slice_states::select_per_service(&self.handover.held, ServiceSlices::all_relaying);
+        self.handover
+            .handed
             .iter_mut()
             .for_each(|(service, handed)| *handed = handed.intersection(service_slices(&relaying, service)));
-        self.connections.update_from_kernel(now, &self.held);
+        self.connections.update_from_kernel(now, &self.handover.held);
         if self.phase == Phase::Starting {
             self.start_listening(now);
         } else if done.acquired + done.released > 0 {
-            let owned = self.held.values().map(|h| h.accepted.len()).sum();
+            let owned = self.handover.held.values().map(|h| h.accepted.len()).sum();
             self.emit(Event::SlicesMoved { acquired: done.acquired, released: done.released, owned });
         }
         self.outbox.queue_broadcast();
@@ -83,8 +141,8 @@ impl Node {
 
     /// Retries a change that the kernel rejected.
     pub(super) fn retry(&mut self, now: Time) {
-        if self.retry_at.is_some_and(|t| now >= t) {
-            self.retry_at = None;
+        if self.handover.retry_at.is_some_and(|t| now >= t) {
+            self.handover.retry_at = None;
             if self.phase == Phase::Starting {
                 self.apply(self.connections_only_states());
             }
@@ -106,40 +164,40 @@ impl Node {
         if agreed {
             self.record_consensus();
         }
-        if agreed != self.agreed {
-            self.agreed = agreed;
-            self.moves_stale = true;
-            if let Some(view) = self.view.as_ref().filter(|_| agreed) {
+        if agreed != self.agreement.agreed {
+            self.agreement.agreed = agreed;
+            self.handover.stale = true;
+            if let Some(view) = self.agreement.view.as_ref().filter(|_| agreed) {
                 let view = view.id;
-                self.handover_deadline = Some(now + self.handover_timeout());
+                self.handover.deadline = Some(now + self.handover_timeout());
                 self.clear_lists_from_down_hosts();
                 self.emit(Event::Agreed { view });
             }
         }
-        if self.handover_deadline.is_some_and(|t| now >= t) {
-            self.handover_deadline = None;
-            self.moves_stale = true;
+        if self.handover.deadline.is_some_and(|t| now >= t) {
+            self.handover.deadline = None;
+            self.handover.stale = true;
         }
-        self.moves_stale |= self.connections.expire(now);
-        self.moves_stale |= self.has_resumed_within(self.timing.lease)
-            && self.held.values().any(|held| !held.shared.is_empty());
+        self.handover.stale |= self.connections.expire(now);
+        self.handover.stale |= self.has_resumed_within(self.timing.lease)
+            && self.handover.held.values().any(|held| !held.shared.is_empty());
         self.record_sessions(now);
-        self.end_relays(now);
+        self.handover.end_relays(now);
         if self.serves() && (agreed || view_lasts) {
             self.update_tables();
         }
-        if !self.moves_stale || self.pending.is_some() || self.retry_at.is_some() {
+        if !self.handover.stale || self.handover.pending.is_some() || self.handover.retry_at.is_some() {
             return;
         }
         let may_acquire = agreed && self.lease.granted.is_some_and(|until| until > now);
-        self.moves_stale = false;
+        self.handover.stale = false;
         let services = self.cluster.service_names();
         let target: SliceStates = services.map(|s| (s.clone(), self.target(s, may_acquire))).collect();
-        if self.refused || target != self.held {
+        if self.handover.refused || target != self.handover.held {
             self.apply(target);
-        } else if self.agreed && self.keeps_all_slices() {
+        } else if self.agreement.agreed && self.keeps_all_slices() {
             // No slice is waiting for a new owner, and none will be until the next agreement.
-            self.handover_deadline = None;
+            self.handover.deadline = None;
         }
         self.request_lists(now);
     }
@@ -149,47 +207,26 @@ impl Node {
     /// After a restart the agent only knows the hosts in its view. A leaving host may have connections without being
     /// one of them.
     pub(super) fn has_all_connection_reports(&self) -> bool {
-        self.agreed && !self.has_resumed_within(self.timing.silence_timeout())
-    }
-
-    /// Stops relaying slices [`RELAY_TAIL`] after their new owner has acquired them.
-    fn end_relays(&mut self, now: Time) {
-        match self.relay_until {
-            _ if self.handed.values().all(SliceSet::is_empty) => self.relay_until = None,
-            None => self.relay_until = Some(now + RELAY_TAIL),
-            // `until` remains in the past until the kernel has stopped relaying.
-            Some(until) if now >= until => self.moves_stale = true,
-            Some(_) => {}
-        }
+        self.agreement.agreed && !self.has_resumed_within(self.timing.silence_timeout())
     }
 
     /// Returns whether slices are still being relayed after their new owner has acquired them.
     fn in_relay_tail(&self) -> bool {
-        self.relay_until.is_some_and(|until| self.last_step < until)
-    }
-
-    /// Records which of our relayed slices another host now claims. This host makes no further decisions about them.
-    pub(super) fn record_handed_over(&mut self, report: &Report) {
-        for (service, held) in &self.held {
-            let taken = held.all_relaying().intersection(service_slices(&report.claims, service));
-            if !taken.is_empty() {
-                self.handed.entry(service.clone()).or_default().union_with(&taken);
-            }
-        }
+        self.handover.relay_until.is_some_and(|until| self.last_step < until)
     }
 
     fn handed(&self, service: &str) -> SliceSet {
         if self.is_rule_disabled(Broken::ForgetHandedOver) {
             SliceSet::new()
         } else {
-            service_slices(&self.handed, service).clone()
+            service_slices(&self.handover.handed, service).clone()
         }
     }
 
     /// Computes the desired slice states for `service`.
     pub(super) fn target(&self, service: &str, may_acquire: bool) -> ServiceSlices {
         let none = ServiceSlices::default();
-        let held = self.held.get(service).unwrap_or(&none);
+        let held = self.handover.held.get(service).unwrap_or(&none);
         let others = self.peer_slices(service);
         // Immediately release any slice that another host also serves, even if it is assigned to us. Two owners are
         // worse than none, and the next agreement resolves the conflict.
@@ -199,7 +236,7 @@ impl Node {
         // Packets that another host relays to us must be accepted. Until all hosts agree, a peer may start relaying
         // because we reported that we were ready.
         next.incoming = held.incoming.clone();
-        if self.agreed {
+        if self.agreement.agreed {
             next.incoming = next.incoming.intersection(&others.relayed_to_us);
             let mine = self.assigned_slices(service);
             let free = mine.difference(&served);
@@ -250,13 +287,15 @@ impl Node {
         let all = leaving.union(&undecided.difference(claimed).difference(&next.accepted));
         let Some(table) = self.table(service).filter(|_| !all.is_empty()) else { return };
         for slice in all.iter() {
-            let Some(owner) = table.owner(slice).and_then(|name| self.peers.get(name)) else { continue };
+            let Some(owner) = table.owner(slice).and_then(|name| self.membership.peers.get(name)) else {
+                continue;
+            };
             if !owner.alive {
                 continue;
             }
             if service_slices(&owner.report.ready, service).contains(slice) {
                 next.relaying.entry(owner.report.host.clone()).or_default().insert(slice);
-            } else if self.handover_deadline.is_some() && leaving.contains(slice) {
+            } else if self.handover.deadline.is_some() && leaving.contains(slice) {
                 next.accepted.insert(slice);
             }
         }
@@ -264,10 +303,10 @@ impl Node {
 
     /// Keeps relaying to hosts that are ready, until the view assigns the slice to a different owner.
     fn keep_relaying(&self, service: &str, held: &ServiceSlices, next: &mut ServiceSlices) {
-        let table = self.table(service).filter(|_| self.agreed && self.handover_deadline.is_none());
+        let table = self.table(service).filter(|_| self.agreement.agreed && self.handover.deadline.is_none());
         let handed = self.handed(service);
         for (to, slices) in &held.relaying {
-            let Some(peer) = self.peers.get(to).filter(|p| p.alive) else { continue };
+            let Some(peer) = self.membership.peers.get(to).filter(|p| p.alive) else { continue };
             let open = slices.difference(&next.accepted).difference(&next.all_relaying());
             for slice in open.iter() {
                 let still_theirs = table.is_none_or(|t| t.owner(slice) == Some(to.as_str()));
@@ -301,13 +340,13 @@ impl Node {
             held.all_relaying().is_empty()
                 && held.accepted.difference(&self.assigned_slices(service)).is_empty()
         };
-        self.held.iter().all(stays)
+        self.handover.held.iter().all(stays)
     }
 
     /// Collects the slices reported by all hosts that may still be alive, regardless of their view or config.
     fn peer_slices(&self, service: &str) -> PeerSlices {
         let mut all = PeerSlices::default();
-        for report in self.peers.values().filter(|p| p.alive).map(|p| &p.report) {
+        for report in self.membership.live_peers().map(|p| &p.report) {
             all.claims.union_with(service_slices(&report.claims, service));
             for (to, claims) in &report.relayed {
                 match *to == self.me {
@@ -323,7 +362,7 @@ impl Node {
 
     /// Returns whether every slice is either claimed by a live peer or has no eligible owner.
     pub(super) fn all_claimed(&self) -> bool {
-        self.tables.current().into_iter().flatten().all(|(service, table)| {
+        self.agreement.tables.current().into_iter().flatten().all(|(service, table)| {
             let others = self.peer_slices(service).claims;
             (0..table.slice_count()).all(|s| table.owner(s).is_none() || others.contains(s))
         })
@@ -337,7 +376,7 @@ impl Node {
             let moving = if self.connections.is_tracked(service) { moving } else { SliceSet::new() };
             (service.clone(), ServiceSlices { moving, ..ServiceSlices::default() })
         };
-        self.held.iter().map(keep).collect()
+        self.handover.held.iter().map(keep).collect()
     }
 
     /// Requests a kernel change. Newly acquired slices count as held immediately, and released slices count as held
@@ -345,9 +384,9 @@ impl Node {
     pub(super) fn apply(&mut self, target: SliceStates) {
         let none = ServiceSlices::default();
         let (mut acquired, mut given_up) = (0, Claims::new());
-        let services: BTreeSet<String> = target.keys().chain(self.held.keys()).cloned().collect();
+        let services: BTreeSet<String> = target.keys().chain(self.handover.held.keys()).cloned().collect();
         for service in services {
-            let before = self.held.get(&service).unwrap_or(&none);
+            let before = self.handover.held.get(&service).unwrap_or(&none);
             let after = target.get(&service).unwrap_or(&none);
             acquired += after.accepted.difference(&before.accepted).len();
             let still = after.incoming.union(&after.taking);
@@ -360,8 +399,8 @@ impl Node {
             } else {
                 before.union(after)
             };
-            self.held.insert(service.clone(), both);
-            if let Some(ready) = self.ready.get_mut(&service) {
+            self.handover.held.insert(service.clone(), both);
+            if let Some(ready) = self.handover.ready.get_mut(&service) {
                 *ready = ready.intersection(&still);
             }
         }
@@ -371,15 +410,15 @@ impl Node {
         }
         let released = given_up.values().map(SliceSet::len).sum();
         self.orphans.handle_release(&given_up, self.stamp.seq + 1);
-        self.change_id += 1;
-        self.retry_at = None;
-        self.refused = false;
+        self.handover.change_id += 1;
+        self.handover.retry_at = None;
+        self.handover.refused = false;
         self.actions.push_back(Action::Apply(Change {
-            id: self.change_id,
+            id: self.handover.change_id,
             slices: target.clone(),
             lease_until: self.lease.granted,
         }));
-        self.pending = Some(Pending { id: self.change_id, target, acquired, released });
+        self.handover.pending = Some(Pending { id: self.handover.change_id, target, acquired, released });
     }
 }
 

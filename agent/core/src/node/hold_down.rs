@@ -7,6 +7,8 @@
 
 use core::time::Duration;
 
+use serde::Serialize;
+
 use super::membership::Peer;
 use super::{Broken, Node, Phase};
 use crate::health::{Health, Rules};
@@ -35,11 +37,32 @@ pub(super) fn initial_stability(timing: &Timing, now: Time) -> Health {
     Health::with_state(rules(timing), true, Time::default()).resume_with(rules(timing), now)
 }
 
+/// The recent quality of this host's connectivity.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct HoldDown {
+    /// Tracks whether this host has had no connectivity problems for long enough.
+    pub stability: Health,
+    /// Whether machines outside the cluster reply to this host, or `None` if that is irrelevant or unknown.
+    pub reachability: Option<bool>,
+}
+
+impl HoldDown {
+    /// Returns whether too few peers acknowledge this host and machines outside the cluster have stopped replying as
+    /// well.
+    pub(super) fn is_unreachable(&self) -> bool {
+        self.reachability == Some(false)
+    }
+}
+
 impl Node {
     /// Returns the peers that are not known to be down. If they are silent, the fault may lie with this host.
     fn possibly_live_peers(&self, now: Time) -> impl Iterator<Item = &Peer> {
         let may_live = |p: &&Peer| p.report.state != HostState::Left && !p.report.isolated;
-        self.peers.values().filter(may_live).filter(move |p| now.since(p.heard) < SILENT_PEER_TIMEOUT)
+        self.membership
+            .peers
+            .values()
+            .filter(may_live)
+            .filter(move |p| now.since(p.heard) < SILENT_PEER_TIMEOUT)
     }
 
     /// Returns whether a majority, or all peers that may be running, acknowledge this host's reports within `limit`.
@@ -50,7 +73,7 @@ impl Node {
     }
 
     /// Returns whether acknowledgements from peers are missing or late, so that this host needs to know whether it can
-    /// reach machines outside the cluster ([`super::Input::Reached`]).
+    /// reach machines outside the cluster ([`super::Input::Reachability`]).
     pub fn needs_reachability_probe(&self, now: Time) -> bool {
         self.cluster.hosts.len() > 1
             && self.phase != Phase::Left
@@ -65,21 +88,21 @@ impl Node {
         self.possibly_live_peers(now).filter(is_late).map(|p| (p.report.host.as_str(), p.heard))
     }
 
-    /// Returns the last [`super::Input::Reached`] result, if it is still relevant.
+    /// Returns the last [`super::Input::Reachability`] result, if it is still relevant.
     pub fn reachability(&self) -> Option<bool> {
-        self.reachability
+        self.hold_down.reachability
     }
 
     /// Returns whether this host is serving and no peer is alive.
     pub(super) fn serves_alone(&self) -> bool {
-        self.serves() && !self.peers.values().any(|p| p.alive)
+        self.serves() && !self.membership.peers.values().any(|p| p.alive)
     }
 
     /// Returns whether some serving peer is allowed to run this service, passes its health check and receives VIP
     /// traffic.
     pub fn peer_can_serve(&self, service: &str) -> bool {
         let Some(service) = self.cluster.service(service) else { return false };
-        self.peers.values().filter(|p| p.alive).map(|p| &p.report).any(|report| {
+        self.membership.live_peers().map(|p| &p.report).any(|report| {
             report.state.is_serving()
                 && !report.no_delivery
                 && !report.health_failures.contains_key(&service.name)
@@ -94,10 +117,10 @@ impl Node {
                 && !self.health_failures.contains_key(&service.name)
                 && !self.peer_can_serve(&service.name)
         };
-        let is_damped = self.stability.is_held_down(now) || self.delivery_health.is_held_down(now);
-        if is_damped && !self.is_unreachable() && self.cluster.services.iter().any(is_needed) {
-            self.stability.end_hold_down(now);
-            self.delivery_health.end_hold_down(now);
+        let is_damped = self.hold_down.stability.is_held_down(now) || self.delivery.health.is_held_down(now);
+        if is_damped && !self.hold_down.is_unreachable() && self.cluster.services.iter().any(is_needed) {
+            self.hold_down.stability.end_hold_down(now);
+            self.delivery.health.end_hold_down(now);
         }
     }
 
@@ -108,7 +131,7 @@ impl Node {
 
     /// Records whether machines outside the cluster reply to this host. `None` means that there are none to probe.
     pub(super) fn set_reachability(&mut self, answered: Option<bool>) {
-        self.reachability = answered;
+        self.hold_down.reachability = answered;
         self.clear_stale_reachability(self.last_step);
     }
 
@@ -118,21 +141,21 @@ impl Node {
     /// stops replying.
     fn clear_stale_reachability(&mut self, now: Time) {
         if self.serves_alone() || self.is_acked_within(now, self.ack_timeout()) {
-            self.reachability = None;
+            self.hold_down.reachability = None;
         }
     }
 
     /// Records that an incarnation ended because of a connectivity problem.
     pub(super) fn record_connectivity_failure(&mut self, now: Time) {
         if !self.is_rule_disabled(Broken::NoHoldDown) {
-            self.stability.record_check(now, false);
+            self.hold_down.stability.record_check(now, false);
         }
     }
 
     /// Carries the stability state over to a new incarnation. The gap between incarnations does not count as a check
     /// timeout.
     pub(super) fn carry_over_stability(&mut self, now: Time) {
-        self.stability = self.stability.clone().resume_with(rules(&self.timing), now);
+        self.hold_down.stability = self.hold_down.stability.clone().resume_with(rules(&self.timing), now);
     }
 
     /// Updates the stability state. Called on every heartbeat.
@@ -142,29 +165,24 @@ impl Node {
             self.is_acked_within(now, self.timing.silence_timeout())
                 || self.possibly_live_peers(now).next().is_none()
         };
-        let sound =
-            self.stability.is_healthy() || self.serves() || self.reachability != Some(false) && is_answered();
-        self.stability.record_check(now, sound);
+        let sound = self.hold_down.stability.is_healthy()
+            || self.serves()
+            || self.hold_down.reachability != Some(false) && is_answered();
+        self.hold_down.stability.record_check(now, sound);
     }
 
     /// Returns whether this host has had no connectivity problems for long enough.
     pub fn is_stable(&self) -> bool {
-        self.reachability != Some(false) && self.stability.is_healthy()
+        self.hold_down.reachability != Some(false) && self.hold_down.stability.is_healthy()
     }
 
     /// Returns whether this host is held down and must not start listening. The hold-down is waived if no other host is
     /// serving, so that the hosts are never all held down at once.
     pub(super) fn is_held_down(&self, now: Time) -> bool {
-        let proven = self.reachability == Some(true);
+        let proven = self.hold_down.reachability == Some(true);
         let others_serve =
             || self.possibly_live_peers(now).any(|p| p.report.state.is_serving() && (p.alive || !proven));
-        self.reachability == Some(false) || !self.stability.is_healthy() && others_serve()
-    }
-
-    /// Returns whether too few peers acknowledge this host and machines outside the cluster have stopped replying as
-    /// well.
-    pub(super) fn is_unreachable(&self) -> bool {
-        self.reachability == Some(false)
+        self.hold_down.reachability == Some(false) || !self.hold_down.stability.is_healthy() && others_serve()
     }
 }
 
@@ -177,7 +195,7 @@ mod tests {
 
     /// Sets the age of the peers' acknowledgements in milliseconds, and the external probe result.
     fn answered(node: &mut Node, ago: u64, outside: Option<bool>) {
-        node.peers.values_mut().for_each(|p| p.basis = Some(NOW - ms(ago)));
+        node.membership.peers.values_mut().for_each(|p| p.basis = Some(NOW - ms(ago)));
         node.set_reachability(outside);
     }
 
@@ -228,7 +246,7 @@ mod tests {
             }
             node.update_stability(now);
             node.handle_frame(now);
-            if !node.isolated {
+            if !node.isolation.isolated {
                 return u64::from(beat) * 100;
             }
         }
@@ -242,7 +260,7 @@ mod tests {
             let now = node.last_step;
             node.record_connectivity_failure(now);
             node.start_incarnation(now, 8);
-            node.handle_commit(now, node.change_id, true);
+            node.handle_commit(now, node.handover.change_id, true);
             returns_after(&mut node, serves)
         };
         let after: Vec<u64> = [true, true, true, false].map(&mut returns).into();
@@ -267,7 +285,7 @@ mod tests {
         node.timing.lease = ms(3000);
         node.record_connectivity_failure(NOW);
         node.start_incarnation(NOW, 8);
-        node.handle_commit(NOW, node.change_id, true);
+        node.handle_commit(NOW, node.handover.change_id, true);
         assert_eq!(returns_after(&mut node, true), 3000);
     }
 
@@ -275,9 +293,9 @@ mod tests {
     fn held_down_host_reports_reason() {
         let mut node = host(&["a"]);
         node.record_connectivity_failure(NOW);
-        (node.phase, node.isolated) = (Phase::Joining { since: NOW }, true);
+        (node.phase, node.isolation.isolated) = (Phase::Joining { since: NOW }, true);
         node.handle_frame(NOW);
-        assert!(node.isolated);
+        assert!(node.isolation.isolated);
         assert_eq!(node.reason_to_hold(NOW, NOW), Some(HoldReason::HeldDown));
     }
 }

@@ -94,7 +94,7 @@ impl Node {
         if earlier || granted.is_none_or(|old| until > old + gain(old)) {
             self.lease.granted = Some(until);
             self.lease.confirmed = self.lease.confirmed.or(Some(until));
-            self.moves_stale |= granted.is_none();
+            self.handover.stale |= granted.is_none();
             // The next agent must know which silent peers this lease ignores.
             self.save_checkpoint();
             self.actions.push_back(Action::Renew { lease_until: until });
@@ -148,7 +148,7 @@ impl Node {
         they: impl Fn(&Peer) -> bool,
         proven_by: impl Fn(&Peer) -> Option<Time>,
     ) -> Option<Time> {
-        self.peers.values().try_fold(latest, |until, peer| {
+        self.membership.peers.values().try_fold(latest, |until, peer| {
             let end = proven_by(peer).or(self.earliest_takeover_without_ack(now, peer));
             // Compare the times first, because most peers do not shorten the lease whether they count or not.
             let matters = end.is_none_or(|end| end < until) && they(peer) && self.limits_lease(peer, now);

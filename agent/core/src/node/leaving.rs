@@ -61,8 +61,8 @@ impl Node {
             Phase::Serving => {
                 self.phase = Phase::Leaving(Leave::new(cause, now));
                 self.emit(Event::Leaving { host: None });
-                self.view_stale = true;
-                self.moves_stale = true;
+                self.agreement.stale = true;
+                self.handover.stale = true;
             }
             Phase::Leaving(leave) if cause == Cause::Requested || leave.rejoins() => leave.cause = cause,
             Phase::Starting | Phase::Joining { .. } => self.stop(),
@@ -75,7 +75,7 @@ impl Node {
     pub(super) fn yield_to_config(&mut self, now: Time) {
         if let Phase::Leaving(leave) = &mut self.phase {
             leave.yields = true;
-            self.moves_stale = true;
+            self.handover.stale = true;
         } else {
             self.leave(now, Cause::Outvoted);
         }
@@ -96,10 +96,10 @@ impl Node {
 
     /// Cancels a leave.
     pub(super) fn cancel_leave(&mut self) {
-        (self.phase, self.hold) = (Phase::Serving, None);
-        (self.view_stale, self.moves_stale) = (true, true);
+        (self.phase, self.joining.hold) = (Phase::Serving, None);
+        (self.agreement.stale, self.handover.stale) = (true, true);
         self.emit(Event::LeaveCancelled { host: None });
-        if self.is_other_version_serving() {
+        if self.other_versions.is_serving() {
             // Hosts with a different protocol version have taken over in the meantime.
             self.rejoin(self.last_step);
         }
@@ -114,7 +114,7 @@ impl Node {
         }
         let waited = now.since(leave.since) >= self.leave_timeout();
         if leave.rejoins() {
-            if self.claims_nothing() && self.connections_drained() {
+            if self.claims_nothing() && self.handover.connections_drained() {
                 self.start_incarnation(now, self.stamp.incarnation + 1);
             } else if !last && self.live_reports().all(|report| report.config == self.cluster.config) {
                 // The hosts that outvoted this one have switched to its config.
@@ -123,7 +123,7 @@ impl Node {
             return;
         }
         let taken_over = || self.claims_nothing() && self.all_claimed();
-        if last && waited || self.connections_drained() && (waited || taken_over()) {
+        if last && waited || self.handover.connections_drained() && (waited || taken_over()) {
             self.stop();
         }
     }
@@ -144,9 +144,9 @@ impl Node {
     /// Stops this host. If it still holds slices, it sends no final report, so that the other hosts wait for its lease
     /// to expire.
     pub(super) fn stop(&mut self) {
-        let in_order = self.claims_nothing() && self.connections_drained();
+        let in_order = self.claims_nothing() && self.handover.connections_drained();
         let is_last = matches!(self.phase, Phase::Leaving(leave) if leave.last && !leave.yields);
-        self.exit_checkpoint = if is_last && !in_order { self.checkpoint_after_leave() } else { None };
+        self.checkpoints.on_exit = if is_last && !in_order { self.checkpoint_after_leave() } else { None };
         self.phase = Phase::Left;
         self.outbox.clear();
         if in_order {
@@ -159,7 +159,7 @@ impl Node {
     /// Returns the checkpoint for an agent that comes back before the kernel's lease expires, or `None` if this host
     /// has handed over its slices or has not left.
     pub fn exit_checkpoint(&self) -> Option<Box<Checkpoint>> {
-        self.exit_checkpoint.clone()
+        self.checkpoints.on_exit.clone()
     }
 
     /// Marks the members that serve only as a last resort: those that are leaving, drained or have weight 0. No member

@@ -8,10 +8,22 @@
 
 use core::time::Duration;
 
+use serde::Serialize;
+
 use super::membership::Peer;
 use super::{Broken, Node, Partition};
 use crate::report::HostState;
 use crate::time::Time;
+use crate::view::View;
+
+/// What this host knows about its contact with a majority.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct Quorum {
+    /// The latest view that all of its members agreed on.
+    pub consensus: Option<View>,
+    /// When this host was last in contact with a majority.
+    pub majority_heard: Time,
+}
 
 impl Node {
     /// Returns whether this host and the live peers that satisfy `is_such` make up more than half of the configured
@@ -25,7 +37,7 @@ impl Node {
     /// Returns the peers that are listed in the config. Both lists are sorted, so each name is visited only once.
     pub(super) fn configured_peers(&self) -> impl Iterator<Item = &Peer> {
         let mut hosts = self.cluster.hosts.keys().peekable();
-        let peers = self.peers.iter().filter(move |(name, _)| {
+        let peers = self.membership.peers.iter().filter(move |(name, _)| {
             while hosts.next_if(|host| host < name).is_some() {}
             hosts.next_if_eq(name).is_some()
         });
@@ -35,15 +47,15 @@ impl Node {
     /// Records whether this host is in contact with a majority.
     pub(super) fn update_majority_contact(&mut self, now: Time) {
         if self.is_majority(|p| now.since(p.heard) < self.timing.silence_timeout()) {
-            self.majority_heard = now;
+            self.quorum.majority_heard = now;
         }
         // All times before the notice period are equivalent.
-        self.majority_heard = self.majority_heard.max(now - self.notice_period());
+        self.quorum.majority_heard = self.quorum.majority_heard.max(now - self.notice_period());
     }
 
     /// Whether this host may soon take over without a majority.
     pub(super) fn may_take_over_alone(&self) -> bool {
-        self.partition == Partition::Serve && self.serves() && self.last_step > self.majority_heard
+        self.partition == Partition::Serve && self.serves() && self.last_step > self.quorum.majority_heard
     }
 
     /// Returns whether agreement among all live hosts is sufficient to acquire slices.
@@ -58,17 +70,20 @@ impl Node {
         let lately = |p: &Peer| p.basis.is_some_and(|basis| basis + self.timing.lease > now);
         self.partition == Partition::Majority
             || self.is_majority(lately)
-            || self.missing_hosts_lack_majority() && self.peers.values().filter(|p| p.alive).all(lately)
+            || self.missing_hosts_lack_majority() && self.membership.live_peers().all(lately)
             || now >= self.may_decide_alone_at()
             || self.is_rule_disabled(Broken::TakesOverUnannounced)
     }
 
     /// Records the current view as the latest one that all of its members agreed on.
     pub(super) fn record_consensus(&mut self) {
-        if let Some(view) =
-            self.view.as_ref().filter(|view| self.consensus.as_ref().is_none_or(|c| c.id != view.id))
+        if let Some(view) = self
+            .agreement
+            .view
+            .as_ref()
+            .filter(|view| self.quorum.consensus.as_ref().is_none_or(|c| c.id != view.id))
         {
-            self.consensus = Some(view.clone());
+            self.quorum.consensus = Some(view.clone());
         }
     }
 
@@ -78,8 +93,8 @@ impl Node {
     /// expiry period. A host that has left or is isolated holds no slices, but its last acknowledgements may still
     /// support another host's lease.
     fn missing_hosts_lack_majority(&self) -> bool {
-        let Some(view) = &self.consensus else { return false };
-        let of_view = || self.peers.iter().filter(|(host, _)| view.members.contains_key(*host));
+        let Some(view) = &self.quorum.consensus else { return false };
+        let of_view = || self.membership.peers.iter().filter(|(host, _)| view.members.contains_key(*host));
         let missing = || of_view().map(|(_, p)| p).filter(|p| !p.alive);
         let holds_nothing = |p: &Peer| match p.report.state {
             HostState::Joining => p.report.isolated,
@@ -92,7 +107,7 @@ impl Node {
 
     /// Returns when this host may take over without a majority.
     pub(super) fn may_decide_alone_at(&self) -> Time {
-        self.majority_heard + self.notice_period()
+        self.quorum.majority_heard + self.notice_period()
     }
 
     /// Returns the earliest time at which a peer that reports having no majority may take over, or `None` if it does
@@ -101,7 +116,7 @@ impl Node {
     /// A peer must give notice if the last agreement it knows of included all hosts ([`Self::missing_hosts_lack_majority`]). That
     /// is the case if it knows that this host entered a view of all hosts, and this host has had only such views since.
     pub(super) fn takes_over_alone_at(&self, peer: &Peer) -> Option<Time> {
-        let knows = self.view_is_complete() && peer.acked_seq >= Some(self.complete_view_seq);
+        let knows = self.view_is_complete() && peer.acked_seq >= Some(self.agreement.complete_view_seq);
         peer.heard_majority
             .filter(|_| knows && peer.report.state.is_serving())
             .map(|basis| basis + self.notice_period())
@@ -109,7 +124,7 @@ impl Node {
 
     /// Returns whether our view contains all hosts.
     pub(super) fn view_is_complete(&self) -> bool {
-        self.view.as_ref().is_some_and(|view| view.members.len() == self.cluster.hosts.len())
+        self.agreement.view.as_ref().is_some_and(|view| view.members.len() == self.cluster.hosts.len())
     }
 
     /// Returns how long a host must report that it has no majority before taking over from one. After this time, even a
@@ -141,7 +156,7 @@ mod tests {
             for name in ["a", "c", "d"].iter().filter(|name| !living.contains(name)) {
                 peer(&mut node, name).alive = false;
             }
-            node.majority_heard = NOW - ms(heard_ago);
+            node.quorum.majority_heard = NOW - ms(heard_ago);
             node.update_majority_contact(NOW);
             let report = node.report();
             assert_eq!(
@@ -160,8 +175,8 @@ mod tests {
         for (left, may_decide) in cases {
             let mut node = host(&["a", "c", "d"]);
             node.record_consensus();
-            node.majority_heard = NOW - ms(500);
-            node.peers.values_mut().for_each(|peer| peer.alive = false);
+            node.quorum.majority_heard = NOW - ms(500);
+            node.membership.peers.values_mut().for_each(|peer| peer.alive = false);
             left.iter().for_each(|name| report(&mut node, name).state = HostState::Left);
             assert_eq!(node.may_decide(NOW), may_decide, "{left:?}");
         }
@@ -171,7 +186,7 @@ mod tests {
     #[test]
     fn resumed_agent_restarts_notice_period() {
         let mut last = host(&["a", "c"]);
-        last.peers.values_mut().for_each(|peer| peer.heard = NOW - ms(500));
+        last.membership.peers.values_mut().for_each(|peer| peer.heard = NOW - ms(500));
         last.save_checkpoint();
         let (checkpoint, lease_until) = (last.checkpoint(), Some(NOW + ms(300)));
         let Node { me: host, cluster, timing, .. } = last;
@@ -188,9 +203,9 @@ mod tests {
         let mut node = host(&["a", "c"]);
         peer(&mut node, "a").heard_majority = Some(NOW);
         let mut counts_on_it = |weight, is_alive| {
-            (node.weight, peer(&mut node, "c").alive, node.view_stale) = (weight, is_alive, true);
+            (node.weight, peer(&mut node, "c").alive, node.agreement.stale) = (weight, is_alive, true);
             node.update_view();
-            node.takes_over_alone_at(&node.peers["a"]).is_some()
+            node.takes_over_alone_at(&node.membership.peers["a"]).is_some()
         };
         assert_eq!(
             [counts_on_it(2, true), counts_on_it(2, false), counts_on_it(2, true)],
@@ -201,7 +216,7 @@ mod tests {
     #[test]
     fn majority_with_late_acks_cannot_decide() {
         let mut node = host(&["a", "c"]);
-        node.majority_heard = NOW;
+        node.quorum.majority_heard = NOW;
         for (answered_ago, may_decide) in [(799, true), (800, false)] {
             ["a", "c"].iter().for_each(|name| peer(&mut node, name).basis = Some(NOW - ms(answered_ago)));
             assert_eq!(node.may_decide(NOW), may_decide);

@@ -1,5 +1,6 @@
 //! Tracks the peers and their latest reports.
 
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -9,12 +10,10 @@ use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::agreement::member;
+use super::config_groups::UnlistedHost;
 use super::peer_events::events_between;
-use super::{
-    Broken, EARLY_HEARTBEAT_DIVISOR, Event, HoldReason, NAME_CONFLICTS_MAX, Node, Phase, Recipients,
-    UNAUTHENTICATED_INTERVAL,
-};
-use crate::report::{HostState, ReceivedReport, Report, ServingRole, Stamp};
+use super::{Broken, EARLY_HEARTBEAT_DIVISOR, Event, Node, Phase};
+use crate::report::{Extras, HostState, ReceivedReport, Report, ReportExtension, Stamp};
 use crate::time::Time;
 
 /// The saved acknowledgement state of one peer.
@@ -41,14 +40,14 @@ pub(super) struct Peer {
     /// When the latest new report arrived. This is advanced by any time for which we have been stalled since.
     pub heard: Time,
     /// The time since which the peer has been heard from without a gap as long as
-    /// [`Timing::silence_timeout`](crate::time::Timing::silence).
+    /// [`Timing::silence_timeout`](crate::time::Timing::silence_timeout).
     pub back: Time,
     /// Whether the peer was heard from within the expiry period.
     pub alive: bool,
     /// Whether the peer was alive when our previous incarnation ended and has not been alive since.
     lost: bool,
     /// Whether we have received nothing from the peer since we started listening.
-    unheard: bool,
+    pub unheard: bool,
     /// Sequence number of our report, in this incarnation, that the peer's latest report acknowledges.
     ///
     /// This is `None` if the peer had already acknowledged a later report, which means that the acknowledgement comes
@@ -97,6 +96,25 @@ impl Peer {
     }
 }
 
+/// The other hosts of this cluster, and what they have reported.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct Membership {
+    pub peers: BTreeMap<String, Peer>,
+    /// Additional fields that other hosts attach to their reports.
+    pub extensions: BTreeMap<String, ReportExtension>,
+    /// The fields that protocol version 9 added to those.
+    pub extras: BTreeMap<String, Extras>,
+    /// Hosts in this cluster that are not listed in our config.
+    pub unlisted_hosts: BTreeMap<String, UnlistedHost>,
+}
+
+impl Membership {
+    /// Returns the peers that were heard from within the expiry period.
+    pub(super) fn live_peers(&self) -> impl Iterator<Item = &Peer> {
+        self.peers.values().filter(|peer| peer.alive)
+    }
+}
+
 impl Node {
     /// Returns how long a host must be silent before it is considered down.
     pub(super) fn expiry(&self) -> Duration {
@@ -118,7 +136,7 @@ impl Node {
         if let Some(of_us) = acknowledged {
             self.handle_later_incarnation(now, of_us);
         }
-        let old = self.peers.get(&report.host);
+        let old = self.membership.peers.get(&report.host);
         // A leaving host that uses our config but is not listed in it was removed, and may still have connections.
         let was_taken_out = || report.state == HostState::Leaving && report.config == self.cluster.config;
         let counts = || self.is_configured(&report.host) || was_taken_out();
@@ -141,16 +159,16 @@ impl Node {
             .filter(|o| o.alive && o.basis.is_some_and(|b| b + self.timing.lease > now))
             .map_or(now, |o| o.constant_since);
         // An isolated host has started a new incarnation, holds no slices, and will restart its listening period.
-        let deaf = report.isolated
+        let isolated = report.isolated
             && report.state == HostState::Joining
             && !self.is_rule_disabled(Broken::WaitForIsolatedPeers);
-        let alive = report.state != HostState::Left && !deaf;
+        let alive = report.state != HostState::Left && !isolated;
         let lost = report.isolated && old.is_some_and(|o| o.lost);
         let back = old.filter(|o| now.since(o.heard) < self.timing.silence_timeout()).map(|o| o.back);
-        let was_alive = old.filter(|o| o.alive && deaf).map(|o| Arc::clone(&o.report));
+        let was_alive = old.filter(|o| o.alive && isolated).map(|o| Arc::clone(&o.report));
         if back.is_none() {
             self.orphans.clear_lists_from(&report.host, self.stamp.seq + 1);
-            self.moves_stale = true;
+            self.handover.stale = true;
         }
         if let Some(before) = was_alive {
             self.record_host_failure(now, &before);
@@ -177,66 +195,9 @@ impl Node {
         staged || self.cluster.hosts.contains_key(host)
     }
 
-    /// Records that the service interface has received frames from other machines. A joining host starts listening on
-    /// the first such frame.
-    pub(super) fn handle_frame(&mut self, now: Time) {
-        self.last_frame = now;
-        if self.is_held_down(now) {
-            return;
-        }
-        if take(&mut self.isolated)
-            && let Phase::Joining { since } = &mut self.phase
-        {
-            *since = now;
-            // Earlier reports do not count, because the listening period is only starting now.
-            self.peers.values_mut().for_each(|peer| peer.unheard = true);
-            self.outbox.queue_broadcast();
-        }
-    }
-
-    /// Ends the incarnation if this host receives nothing although it considers several peers alive.
-    ///
-    /// If one peer goes silent, it is more likely that the peer has failed than that we are isolated. If all peers go
-    /// silent at once, or other machines do not reply either, then this host is isolated.
-    pub(super) fn restart_if_isolated(&mut self, now: Time) -> bool {
-        let hears_nothing = || {
-            let long = |p: &&Peer| p.alive && now >= p.back + self.timing.silence_timeout();
-            let silent = now.since(self.last_frame);
-            silent >= self.timing.silence_timeout() && self.peers.values().filter(long).count() >= 2
-                || silent >= self.isolation_timeout() && self.serves_alone() && self.cluster.hosts.len() > 1
-        };
-        let deaf = !self.is_rule_disabled(Broken::ServeWhileIsolated)
-            && !self.isolated
-            && (self.is_unreachable() || hears_nothing());
-        if !deaf {
-            return false;
-        }
-        // Report this before the kernel has released its slices, so that no host has to expect a takeover from us.
-        self.isolated = true;
-        if !self.serves() {
-            self.record_connectivity_failure(now);
-            self.outbox.queue_broadcast();
-            return false;
-        }
-        self.publish(Recipients::All);
-        self.emit(if self.is_unreachable() { Event::Unreachable } else { Event::Isolated });
-        self.record_connectivity_failure(now);
-        self.rejoin(now);
-        true
-    }
-
-    /// Returns how long a host that serves alone may receive no frames at all before it stops serving, since its peer
-    /// may be running and waiting to take over.
-    ///
-    /// The timeout is long because the network may simply be idle, in which case the first client has to wait while
-    /// this host rejoins.
-    pub fn isolation_timeout(&self) -> Duration {
-        (self.timing.expiry() * 12).max(Duration::from_secs(10))
-    }
-
     fn update_peer(&mut self, peer: Peer) {
         let r = &peer.report;
-        let old = self.peers.get(&r.host);
+        let old = self.membership.peers.get(&r.host);
         let reappears =
             old.is_none_or(|o| (o.alive, o.stamp.incarnation) != (peer.alive, peer.stamp.incarnation));
         // Most reports are identical to the previous one. A new host has no previous report and is treated as
@@ -249,7 +210,7 @@ impl Node {
             (&a.claims, &a.ready, &a.relayed, &a.moving) != (&b.claims, &b.ready, &b.relayed, &b.moving)
         });
         // A host that has just adopted our view, or has just come back, is waiting for our acknowledgement.
-        let joins_our_view = self.view.as_ref().is_some_and(|view| r.view == Some(view.id))
+        let joins_our_view = self.agreement.view.as_ref().is_some_and(|view| r.view == Some(view.id))
             && old.is_none_or(|o| o.report.view != r.view);
         let was_away = old.is_none_or(|o| self.last_step.since(o.heard) > self.timing.heartbeat * 2);
         let news = before.map_or_else(Vec::new, |before| events_between(before, r));
@@ -262,59 +223,27 @@ impl Node {
             self.outbox.queue_unicast(r.host.clone());
         }
         if other_slices {
-            self.record_handed_over(&Arc::clone(&peer.report));
+            self.handover.record_handed_over(&peer.report);
         }
-        self.view_stale |= other_member;
-        self.moves_stale |= other_slices;
-        match self.peers.get_mut(&r.host) {
+        self.agreement.stale |= other_member;
+        self.handover.stale |= other_slices;
+        match self.membership.peers.get_mut(&r.host) {
             Some(known) => *known = peer,
-            None => drop(self.peers.insert(r.host.clone(), peer)),
-        }
-    }
-
-    /// Handles a later incarnation with our own host name. Either our clock jumped backwards or another machine is
-    /// using the name.
-    fn handle_later_incarnation(&mut self, now: Time, of_us: Stamp) {
-        let later = of_us > self.stamp && of_us.is_valid();
-        if !later || self.phase == Phase::Left || self.is_rule_disabled(Broken::NoIncarnations) {
-            return;
-        }
-        let heard = of_us.incarnation;
-        match self.duplicate_name {
-            Some((last, at)) if of_us <= last => {
-                // The other machine is down, and the peers only remember its last report.
-                if now.since(at) >= self.expiry() {
-                    self.name_conflicts = 0;
-                }
-            }
-            _ => self.duplicate_name = Some((of_us, now)),
-        }
-        self.name_conflicts += 1;
-        self.emit(Event::DuplicateName { incarnation: heard });
-        if let Phase::Leaving(_) = self.phase {
-            self.stop();
-        } else if self.name_conflicts <= NAME_CONFLICTS_MAX + 1 {
-            self.start_incarnation(now, heard + 1);
+            None => drop(self.membership.peers.insert(r.host.clone(), peer)),
         }
     }
 
     /// Resets all peer state except the latest reports and stamps, which are kept so that the next incarnation does not
     /// mistake an old report for a new one.
     pub(super) fn reset_peers(&mut self) {
-        for peer in self.peers.values_mut() {
+        for peer in self.membership.peers.values_mut() {
             peer.lost |= peer.alive;
             peer.unheard = true;
             peer.alive = false;
             peer.acked_seq = None;
             (peer.basis, peer.heard_majority) = (None, None);
         }
-        self.unauthenticated.clear();
-    }
-
-    /// Starts the listening period.
-    pub(super) fn start_listening(&mut self, now: Time) {
-        self.phase = Phase::Joining { since: now };
-        self.candidate_since = None;
+        self.secrets.unauthenticated.clear();
     }
 
     /// Compensates for time during which this host was stalled. That time counts neither as peer silence nor as
@@ -325,22 +254,23 @@ impl Node {
         if slept.is_zero() {
             return;
         }
-        let outsiders = self.unlisted_hosts.values_mut().map(|outsider| &mut outsider.heard);
-        for heard in self.peers.values_mut().map(|peer| &mut peer.heard).chain(outsiders) {
+        let unlisted = self.membership.unlisted_hosts.values_mut().map(|unlisted| &mut unlisted.heard);
+        for heard in self.membership.peers.values_mut().map(|peer| &mut peer.heard).chain(unlisted) {
             *heard = (*heard + slept).min(self.last_step);
         }
-        self.majority_heard = (self.majority_heard + slept).min(self.last_step);
+        self.quorum.majority_heard = (self.quorum.majority_heard + slept).min(self.last_step);
         if slept > self.timing.heartbeat / 2 {
             self.last_stall = Some(self.last_step);
             // Occasional short delays must not mask isolation.
-            self.last_frame = (self.last_frame + slept).min(self.last_step);
+            self.isolation.last_frame = (self.isolation.last_frame + slept).min(self.last_step);
             // Reports from the stall are queued in our sockets. Read them first, so that the next heartbeat
             // acknowledges them.
             let soon = self.timing.heartbeat / EARLY_HEARTBEAT_DIVISOR + self.timing.heartbeat / 10;
             self.next_heartbeat = self.next_heartbeat.max(self.last_step + soon);
         }
-        let foreign = self.foreign.values_mut().filter_map(|foreign| foreign.heard.as_mut());
-        for time in foreign.chain(self.candidate_since.as_mut()) {
+        let other_version =
+            self.other_versions.peers.values_mut().filter_map(|other_version| other_version.heard.as_mut());
+        for time in other_version.chain(self.joining.candidate_since.as_mut()) {
             *time = (*time + slept).min(self.last_step);
         }
         let listens = self.is_rule_disabled(Broken::StallCountsAsListening);
@@ -354,19 +284,17 @@ impl Node {
     /// Marks hosts as down if they have been silent for too long.
     pub(super) fn expire(&mut self, now: Time) {
         let expiry = self.expiry();
-        self.unauthenticated
-            .retain(|_, other| now.since(other.last_heard) < expiry + UNAUTHENTICATED_INTERVAL);
-        self.serving_with_other_secret.retain(|_, &mut at| now.since(at) < expiry + UNAUTHENTICATED_INTERVAL);
-        self.expire_other_version_peers(now);
+        self.secrets.expire(now, expiry);
+        self.other_versions.expire(now, expiry);
         self.expire_unlisted_hosts(now);
         self.previous_config = self.previous_config.filter(|&(_, at)| now.since(at) < expiry);
         let mut gone = Vec::new();
-        for peer in self.peers.values_mut().filter(|p| p.alive && now.since(p.heard) >= expiry) {
+        for peer in self.membership.peers.values_mut().filter(|p| p.alive && now.since(p.heard) >= expiry) {
             peer.alive = false;
             gone.push((Arc::clone(&peer.report), now.since(peer.heard).as_millis() as u64));
         }
-        self.view_stale |= !gone.is_empty();
-        self.moves_stale |= !gone.is_empty();
+        self.agreement.stale |= !gone.is_empty();
+        self.handover.stale |= !gone.is_empty();
         for (report, silent_ms) in gone {
             self.record_host_failure(now, &report);
             self.emit(Event::HostDown { host: report.host.clone(), silent_ms });
@@ -375,99 +303,12 @@ impl Node {
 
     /// Records the failure of hosts that have not come back since our previous incarnation.
     pub(super) fn record_lost_peers(&mut self, now: Time) {
-        let missed = self.peers.values_mut().filter_map(|p| take(&mut p.lost).then(|| Arc::clone(&p.report)));
+        let missed = self
+            .membership
+            .peers
+            .values_mut()
+            .filter_map(|p| take(&mut p.lost).then(|| Arc::clone(&p.report)));
         missed.collect::<Vec<_>>().iter().for_each(|report| self.record_host_failure(now, report));
-    }
-
-    /// Returns the reason why a joining host must not serve yet, if there is one.
-    pub(super) fn reason_to_hold(&self, now: Time, since: Time) -> Option<HoldReason> {
-        let is_there = self.duplicate_name.is_some_and(|(_, at)| now.since(at) < self.expiry());
-        if self.name_conflicts > NAME_CONFLICTS_MAX && is_there {
-            return Some(HoldReason::NameTaken);
-        }
-        if !self.link_up {
-            return Some(HoldReason::NoLink);
-        }
-        if self.isolated {
-            let hears = now.since(self.last_frame) < self.timing.silence_timeout();
-            return Some(match hears && self.is_held_down(now) {
-                false => HoldReason::Isolated,
-                true if !self
-                    .partition
-                    .allows_serving(&self.cluster, |h| *h == self.me || self.is_peer_alive(h)) =>
-                {
-                    let missing =
-                        self.cluster.hosts.keys().filter(|h| **h != self.me && !self.is_peer_alive(h));
-                    HoldReason::Minority { missing: missing.cloned().collect() }
-                }
-                true => HoldReason::HeldDown,
-            });
-        }
-        if let Some(hosts) = self.outvoted_by() {
-            return Some(HoldReason::Config { hosts });
-        }
-        let hosts = self.blocking_other_version_hosts();
-        if !hosts.is_empty() {
-            return Some(HoldReason::Version { hosts });
-        }
-        let others = || self.cluster.hosts.keys().filter(|h| **h != self.me);
-        let missing: Vec<String> = others().filter(|h| !self.has_acked(h, since)).cloned().collect();
-        if !missing.is_empty() && now.since(since) < self.listening_period() {
-            return Some(HoldReason::Listening { missing });
-        }
-        if self.is_listening_for_unlisted_hosts(now, since) {
-            return Some(HoldReason::Listening { missing });
-        }
-        // A serving host in this cluster explains the replies, even if our config does not list it.
-        let together = self.live_reports().any(|report| report.serving_role() == ServingRole::Serving);
-        if let Some(mac) = self.vip_responder.filter(|_| !together) {
-            // A host with this name and a different secret proves nothing on its own, because another cluster may use
-            // the same names.
-            let apart = missing.iter().filter(|h| self.serving_with_other_secret.contains_key(*h));
-            let hosts: Vec<String> = apart.cloned().collect();
-            return Some(match hosts.is_empty() {
-                true => HoldReason::AddressTaken { mac },
-                false => HoldReason::Secret { hosts },
-            });
-        }
-        if let Some(hold) = self.wait_for_other_secret(now, &missing) {
-            return Some(hold);
-        }
-        let is_one_of_us = |report: &Report| report.config == self.cluster.config;
-        let present = |h: &String| *h == self.me || self.live_report(h).is_some_and(is_one_of_us);
-        if !self.partition.allows_serving(&self.cluster, present) {
-            return Some(HoldReason::Minority { missing });
-        }
-        if self.provable_lease(now).is_none() {
-            let unconfirmed = self.peers.values().filter(|p| p.alive && p.acked_seq.is_none());
-            let hosts: Vec<String> = unconfirmed.map(|p| p.report.host.clone()).collect();
-            return Some(match hosts.is_empty() {
-                true => HoldReason::Listening { missing },
-                false => HoldReason::Unconfirmed { hosts },
-            });
-        }
-        let announced = self.candidate_since.is_some_and(|since| now.since(since) >= self.expiry());
-        if !self.other_version_hosts(|_| true).is_empty() && !announced {
-            return Some(HoldReason::Listening { missing });
-        }
-        None
-    }
-
-    /// Returns whether a live host has acknowledged this incarnation and has been heard from since we started
-    /// listening. Before that, this host was isolated and no peer waited for it.
-    fn has_acked(&self, host: &str, since: Time) -> bool {
-        let heard = self.is_rule_disabled(Broken::ReportCountsAsAck);
-        // With a coarse clock, the first report can have the same timestamp as the start of the listening period.
-        let is_heard = |p: &Peer| p.alive && !p.unheard && p.heard >= since;
-        self.peers.get(host).is_some_and(|p| is_heard(p) && (p.acked_seq.is_some() || heard))
-    }
-
-    /// Returns how long a host listens before serving without a peer that has not acknowledged it.
-    ///
-    /// A peer that hears from this host within one expiry period and gets no acknowledgement will have lost its lease
-    /// one expiry period later.
-    pub(super) fn listening_period(&self) -> Duration {
-        if self.is_rule_disabled(Broken::ShortListening) { self.expiry() } else { self.expiry() * 2 }
     }
 }
 

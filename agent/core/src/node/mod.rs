@@ -12,8 +12,9 @@
 //!
 //! `membership` tracks the peers and `agreement` maintains the view. `handover` moves slices, while `connections` and
 //! `orphans` manage their connections. `lease` limits how long the kernel may keep serving on its own, and `policy`
-//! defines what each side of a partition may do. `sight` determines whether client traffic reaches this host. This file
-//! holds the state, dispatches inputs, returns actions and implements the phases of an incarnation.
+//! defines what each side of a partition may do. `joining` decides when a host may start serving, while `isolation`,
+//! `hold_down` and `delivery` decide when it must stop. Each module defines its own part of the state. This file combines
+//! the parts, dispatches inputs and returns actions.
 
 mod admin;
 mod agreement;
@@ -25,11 +26,14 @@ mod event;
 mod handover;
 mod hold_down;
 mod io;
+mod isolation;
+mod joining;
 mod lease;
 mod leaving;
 mod majority;
 mod membership;
 mod mutation;
+mod name_conflicts;
 mod orphans;
 mod outbox;
 mod peer_events;
@@ -51,41 +55,39 @@ use core::time::Duration;
 use serde::Serialize;
 
 pub use self::admin::{Sources, Staged};
-use self::agreement::Tables;
+use self::agreement::Agreement;
+use self::checkpoint::Checkpoints;
 pub use self::checkpoint::{Checkpoint, StartParams};
-use self::config_groups::UnlistedHost;
 use self::connections::Connections;
 pub use self::connections::{ConnectionTracking, ConntrackScan};
+use self::delivery::DeliveryState;
 pub use self::event::{Event, HoldReason};
-use self::handover::Pending;
+use self::handover::Handover;
+use self::hold_down::HoldDown;
 pub use self::io::{Action, Change, Input, Recipients};
+use self::isolation::Isolation;
+use self::joining::Joining;
 use self::leaving::{Cause, Leave};
-use self::membership::Peer;
+use self::majority::Quorum;
+use self::membership::{Membership, Peer};
 use self::mutation::Mutation as Broken;
 #[cfg(feature = "mutations")]
 pub use self::mutation::{Mutation, RULES};
+use self::name_conflicts::NameConflicts;
 pub use self::orphans::MAX_REQUEST_INTERVAL as ASK_PAUSE_MAX;
 use self::orphans::Orphans;
 use self::outbox::Outbox;
 pub use self::policy::Partition;
 #[cfg(feature = "mutations")]
 pub use self::renumber::Rename;
-use self::secrets::OtherSecret;
+use self::secrets::OtherSecrets;
 pub use self::status::{HostStatus, ServiceStatus, Status};
-use self::versions::OtherVersionPeer;
-use crate::delivery::Delivery;
-use crate::health::Health;
+use self::versions::OtherVersions;
 use crate::probe_results::ProbeResults;
-use crate::report::{Claims, Extras, ReportExtension, Stamp};
-use crate::slice_states::SliceStates;
+use crate::report::Stamp;
 use crate::slices::SliceSet;
 use crate::time::{Time, Timing};
-use crate::view::{Cluster, ConfigId, View};
-
-/// Number of times a host yields to another machine with the same name. After that, it waits and reports the conflict
-/// until the other machine is down. The limit allows for a host whose clock jumped backwards, which may hear of several
-/// of its own earlier incarnations.
-const NAME_CONFLICTS_MAX: u32 = 8;
+use crate::view::{Cluster, ConfigId};
 
 /// Interval between [`Input::Unauthenticated`] inputs for one host. Callers do not need to send them more often.
 pub const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,7 +96,7 @@ pub const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(1);
 /// all hosts send at once.
 pub const LARGE_CLUSTER: usize = 16;
 
-/// A heartbeat that is due within `1 / EARLY` of the heartbeat interval is sent early when a report arrives from
+/// A heartbeat that is due within `1 / EARLY_HEARTBEAT_DIVISOR` of the heartbeat interval is sent early when a report arrives from
 /// another host.
 const EARLY_HEARTBEAT_DIVISOR: u32 = 4;
 
@@ -131,89 +133,30 @@ pub struct Node {
     weight: u8,
     stamp: Stamp,
     phase: Phase,
-    hold: Option<HoldReason>,
-    name_conflicts: u32,
-    /// The stamp and arrival time of the last report that another machine sent under our name.
-    duplicate_name: Option<(Stamp, Time)>,
-
-    peers: BTreeMap<String, Peer>,
-    /// Additional fields that other hosts attach to their reports.
-    extensions: BTreeMap<String, ReportExtension>,
-    extras: BTreeMap<String, Extras>,
-    /// Hosts in this cluster that are not listed in our config.
-    unlisted_hosts: BTreeMap<String, UnlistedHost>,
-    /// Whether this agent has served since the link came up, which implies that it has heard from all live hosts.
-    has_served: bool,
-    /// Whether the previous agent crashed and this one has not served yet. Agents on other hosts may have crashed as
-    /// well.
-    follows_crash: bool,
-    unauthenticated: BTreeMap<String, OtherSecret>,
-    /// Configured hosts that are serving with a different secret, and when that was last observed.
-    serving_with_other_secret: BTreeMap<String, Time>,
-    /// The MAC address of a machine that replies to probes for a VIP while this host is joining.
-    vip_responder: Option<[u8; 6]>,
-    foreign: BTreeMap<String, OtherVersionPeer>,
-    /// The time since which only the listening period has kept us from serving.
-    candidate_since: Option<Time>,
     link_up: bool,
-    view: Option<View>,
-    /// When the service interface last received a frame from another host. This is advanced by any time spent stalled.
-    last_frame: Time,
-    /// Whether no frame has been received in this incarnation.
-    isolated: bool,
-    /// Whether the view must be recomputed because one of its inputs changed.
-    view_stale: bool,
-    /// Sequence number of our first report that carries `view`.
-    view_seq: u64,
-    /// Sequence number of our first report in the current run of views that contain all hosts.
-    complete_view_seq: u64,
-    /// Sequence number of our last report before the latest heartbeat. It only affects when tables are computed.
-    #[serde(skip)]
-    before_beat: u64,
-    agreed: bool,
-    #[serde(skip)]
-    tables: Tables,
 
-    /// An upper bound on the slices that the kernel holds.
-    held: SliceStates,
-    /// A lower bound on the slices that the kernel accepts when another host relays them.
-    ready: Claims,
-    pending: Option<Pending>,
-    change_id: u64,
-    retry_at: Option<Time>,
-    /// Whether the kernel rejected a change. Its state is then unknown, so the next change is sent unconditionally.
-    refused: bool,
-    /// Whether the handover must be re-evaluated because one of its inputs changed.
-    moves_stale: bool,
-    /// Deadline for new owners to become ready for the slices that we are handing over.
-    handover_deadline: Option<Time>,
-    /// Slices that we relay and that another host has since claimed. We make no further decisions about them.
-    handed: Claims,
-    /// When to stop relaying the `handed` slices.
-    relay_until: Option<Time>,
+    membership: Membership,
+    joining: Joining,
+    isolation: Isolation,
+    agreement: Agreement,
+    quorum: Quorum,
+    handover: Handover,
+    delivery: DeliveryState,
+    hold_down: HoldDown,
+    checkpoints: Checkpoints,
+    name_conflicts: NameConflicts,
+    secrets: OtherSecrets,
+    other_versions: OtherVersions,
     connections: Connections,
     orphans: Orphans,
+
     drained: BTreeSet<String>,
     /// The services whose health check is failing on this host, with the reason for each.
     health_failures: BTreeMap<String, String>,
     /// The `mode: single` services without `preempt` that this host holds.
     holds: BTreeSet<String>,
-    /// The delivery probes that reach this host.
-    delivery: Delivery,
-    /// Whether client traffic reaches this host, based on `sight`. This is not serialised because it contains
-    /// timestamps and state exploration does not use probes.
-    #[serde(skip)]
-    delivery_health: Health,
     /// This host's probe results for the service network.
     probe_results: ProbeResults,
-    /// Tracks whether this host has had no connectivity problems for long enough.
-    stability: Health,
-    /// Whether machines outside the cluster reply to this host, or `None` if that is irrelevant or unknown.
-    reachability: Option<bool>,
-    /// The latest view that all of its members agreed on.
-    consensus: Option<View>,
-    /// When this host was last in contact with a majority.
-    majority_heard: Time,
     /// When this agent was last stalled.
     #[serde(skip)]
     last_stall: Option<Time>,
@@ -221,11 +164,6 @@ pub struct Node {
     /// The config that we previously served with, and when we switched away from it. This is kept for one expiry
     /// period.
     previous_config: Option<(ConfigId, Time)>,
-    /// The time until which the member list of the checkpoint that this agent resumed from may be outdated.
-    checkpoint_unproven_until: Option<Time>,
-    saved_checkpoint: Option<Box<Checkpoint>>,
-    /// The checkpoint for an agent that comes back after a leave in which no host took over.
-    exit_checkpoint: Option<Box<Checkpoint>>,
 
     lease: lease::Lease,
     outbox: Outbox,
@@ -269,13 +207,15 @@ impl Node {
             partition,
             stamp: Stamp { incarnation, seq: 0 },
             link_up: true,
-            last_frame: now,
-            view_stale: true,
-            held: leftover,
-            moves_stale: true,
+            isolation: Isolation { last_frame: now, isolated: false },
+            agreement: Agreement { stale: true, ..Agreement::default() },
+            handover: Handover { held: leftover, stale: true, ..Handover::default() },
             connections: Connections::new(follow),
-            delivery_health: delivery::new_delivery_health(timing.heartbeat, false, now),
-            stability: hold_down::initial_stability(&timing, now),
+            delivery: DeliveryState {
+                health: delivery::new_delivery_health(timing.heartbeat, false, now),
+                ..DeliveryState::default()
+            },
+            hold_down: HoldDown { stability: hold_down::initial_stability(&timing, now), reachability: None },
             last_step: now,
             next_heartbeat: now,
             ..Node::default()
@@ -285,7 +225,7 @@ impl Node {
                 node.resume_from(now, *checkpoint, start.lease_until);
             }
             _ => {
-                node.follows_crash = !node.held.is_empty();
+                node.joining.follows_crash = !node.handover.held.is_empty();
                 node.start_incarnation(now, incarnation);
             }
         }
@@ -316,15 +256,15 @@ impl Node {
         self.check_lease(now, gap);
         // These inputs only store a value, which the next step acts on.
         match input {
-            Input::Frame if !self.isolated => return self.last_frame = now,
+            Input::Frame if !self.isolation.isolated => return self.isolation.last_frame = now,
             Input::Renewed { until } => return self.lease.renewed(until),
             Input::Sent { at } => return self.lease.sent(at),
             // The report that carried these fields follows as the next input.
             Input::ReportExtension { host, more } => {
-                self.view_stale |= self.protocol_version(&host) != more.protocol_version;
-                return drop(self.extensions.insert(host, more));
+                self.agreement.stale |= self.protocol_version(&host) != more.protocol_version;
+                return drop(self.membership.extensions.insert(host, more));
             }
-            Input::Extras { host, extras } => return self.extras.extend([(host, extras)]),
+            Input::Extras { host, extras } => return self.membership.extras.extend([(host, extras)]),
             _ => {}
         }
         self.last_step = now;
@@ -341,9 +281,9 @@ impl Node {
                 reports.into_iter().for_each(|report| self.handle_report(now, report))
             }
             Input::Committed { change, ok } => self.handle_commit(now, change, ok),
-            Input::Unauthenticated { host } => self.handle_unauthenticated(now, host),
+            Input::Unauthenticated { host } => self.secrets.record_unauthenticated(now, host),
             Input::ServingWithOtherSecret { host } => {
-                self.serving_with_other_secret.insert(host, now);
+                self.secrets.serving.insert(host, now);
             }
             Input::OtherVersion { host, stamp, part, newer } => {
                 self.handle_other_version(now, host, stamp, part, newer);
@@ -353,9 +293,9 @@ impl Node {
             Input::Drain { service } => self.drain(service),
             Input::Resume { service } => self.resume(service),
             Input::Health { service, health_failure } => self.set_health(service, health_failure),
-            Input::Delivery(sight) => self.set_delivery(sight),
-            Input::ProbeResults(findings) => self.set_probe_results(*findings),
-            Input::VipProbeReply { by } => self.vip_responder = by,
+            Input::Delivery(probes) => self.set_delivery(probes),
+            Input::ProbeResults(results) => self.set_probe_results(*results),
+            Input::VipProbeReply { by } => self.joining.vip_responder = by,
             Input::Weight(weight) => self.change_weight(weight),
             Input::Stage(staged) => self.stage(*staged),
             Input::Scanned(scan) => self.handle_scan(&scan),
@@ -386,14 +326,15 @@ impl Node {
         };
         let (silence, expiry) = (self.timing.silence_timeout(), self.expiry());
         // A silent peer first stops limiting the lease and is later declared down.
-        let peers = self.peers.values().filter(|p| p.alive);
+        let peers = self.membership.live_peers();
         let peers = peers.flat_map(|p| [p.heard + silence, p.heard + expiry]);
-        let may_be_deaf = self.serves() && self.peers.values().any(|p| p.alive);
-        let deaf = may_be_deaf.then(|| self.last_frame + silence);
+        let may_be_isolated = self.serves() && self.membership.peers.values().any(|p| p.alive);
+        let isolated = may_be_isolated.then(|| self.isolation.last_frame + silence);
         let (lists, ends) = (self.orphans.deadline(), self.connections.deadline());
         let alone = Some(self.may_decide_alone_at());
-        let moves = [self.retry_at, self.handover_deadline, self.relay_until, lists, ends, alone];
-        let all = [phase, self.lease_end(), deaf].into_iter().chain(moves).flatten().chain(peers);
+        let moves =
+            [self.handover.retry_at, self.handover.deadline, self.handover.relay_until, lists, ends, alone];
+        let all = [phase, self.lease_end(), isolated].into_iter().chain(moves).flatten().chain(peers);
         // Deadlines that have already passed are handled on the next input or heartbeat.
         all.filter(|&t| t > self.last_step).fold(self.next_heartbeat, Time::min)
     }
@@ -412,7 +353,7 @@ impl Node {
             return;
         }
         self.link_up = up;
-        self.has_served &= up;
+        self.joining.has_served &= up;
         match self.phase {
             Phase::Serving | Phase::Leaving(_) => self.rejoin(now),
             Phase::Joining { .. } => self.start_listening(now),
@@ -437,7 +378,7 @@ impl Node {
         // a connectivity problem on this host.
         let is_heard =
             |p: &Peer| p.alive && p.acked_seq.is_some() && now.since(p.heard) < self.timing.silence_timeout();
-        let hears = self.peers.values().any(is_heard);
+        let hears = self.membership.peers.values().any(is_heard);
         // Nor is this host at fault if a majority acknowledges promptly but some of its hosts are on probation.
         let waits = self.partition == Partition::Majority && !self.needs_reachability_probe(now);
         if why == Event::LeaseExpired && was_awake && hears && !waits && gap < self.timing.silence_timeout() {
@@ -463,21 +404,18 @@ impl Node {
         let incarnation = if self.is_rule_disabled(Broken::NoIncarnations) { 0 } else { incarnation };
         self.stamp = Stamp { incarnation, seq: 0 };
         self.phase = Phase::Starting;
-        self.hold = None;
-        self.candidate_since = None;
+        self.joining.hold = None;
+        self.joining.candidate_since = None;
         self.reset_peers();
-        self.view = None;
-        self.view_stale = true;
-        self.agreed = false;
-        self.handover_deadline = None;
+        self.agreement.reset();
+        self.handover.deadline = None;
         self.holds.clear();
         self.carry_over_delivery_health(now);
         self.carry_over_stability(now);
-        self.majority_heard = now;
-        self.consensus = None;
+        self.quorum = Quorum { consensus: None, majority_heard: now };
         self.orphans.reset();
         self.lease = lease::Lease::default();
-        self.isolated = self.cluster.hosts.len() > 1;
+        self.isolation.isolated = self.cluster.hosts.len() > 1;
         self.outbox.clear();
         self.next_heartbeat = now + self.timing.heartbeat;
         self.save_checkpoint();
@@ -535,9 +473,9 @@ impl Node {
         }
         let backed = self.renew_lease(now) && self.may_decide(now) && !self.may_have_missed_a_join(now);
         // Computing tables is slow with many hosts, and views are short-lived when many hosts change at once.
-        let lasts = beat && self.view_seq <= self.before_beat;
+        let lasts = beat && self.agreement.view_seq <= self.agreement.before_beat;
         if beat {
-            self.before_beat = self.stamp.seq;
+            self.agreement.before_beat = self.stamp.seq;
         }
         self.hand_over(now, lasts, backed);
         if self.orphans.deadline().is_some_and(|at| now >= at) {
@@ -548,59 +486,12 @@ impl Node {
         }
     }
 
-    fn try_to_serve(&mut self, now: Time, since: Time) {
-        match self.reason_to_hold(now, since) {
-            Some(hold) => {
-                if let HoldReason::Config { .. } | HoldReason::Version { .. } = hold {
-                    // Once those hosts go silent, this host must keep listening so that its peers learn that it is
-                    // about to serve.
-                    self.phase = Phase::Joining { since: since.max(now - self.expiry()) };
-                }
-                self.candidate_since = match hold {
-                    HoldReason::Listening { .. } | HoldReason::Unconfirmed { .. }
-                        if now.since(since) >= self.expiry() =>
-                    {
-                        self.candidate_since.or(Some(now))
-                    }
-                    _ => None,
-                };
-                if self.hold.as_ref() != Some(&hold) {
-                    self.emit(Event::Holding { why: hold.clone() });
-                    self.hold = Some(hold);
-                }
-            }
-            None => {
-                self.hold = None;
-                self.candidate_since = None;
-                self.record_lost_peers(now);
-                self.phase = Phase::Serving;
-                (self.has_served, self.follows_crash) = (true, false);
-                self.view_stale = true;
-            }
-        }
-    }
-
     /// Returns whether our kernel is known to accept nothing. This is false while an incarnation is starting, because
     /// the kernel may still hold slices from an earlier one.
     fn claims_nothing(&self) -> bool {
         self.phase != Phase::Starting
-            && self.pending.is_none()
-            && self.held.values().all(|h| h.accepted.is_empty() && h.all_relaying().is_empty())
-    }
-
-    /// Returns whether all connections in moved slices have finished on this host.
-    fn connections_drained(&self) -> bool {
-        self.pending.is_none() && self.held.values().all(|h| h.connection_only_slices().is_empty())
-    }
-
-    /// Returns whether this host has listened long enough to have heard from all live hosts.
-    fn has_listened(&self, now: Time) -> bool {
-        match self.phase {
-            // A kernel that rejects this config may accept the next one.
-            Phase::Starting => self.refused,
-            Phase::Joining { since } => now.since(since) >= self.expiry(),
-            _ => self.serves(),
-        }
+            && self.handover.pending.is_none()
+            && self.handover.held.values().all(|h| h.accepted.is_empty() && h.all_relaying().is_empty())
     }
 
     /// Returns whether the host may hold slices in its current phase.

@@ -1,5 +1,5 @@
 //! Handles connections that were lost with a failed host, in slices where other hosts still have connections. Slices of
-//! services with sessions ([`super::Follow::sessions`]) are treated the same way whenever they move.
+//! services with sessions ([`super::ConnectionTracking::sessions`]) are treated the same way whenever they move.
 //!
 //! The owner of a slice normally replies to segments of unknown connections with a reset. While another host has
 //! connections in the slice, the owner cannot distinguish them from the lost ones, so it silently drops both. To
@@ -151,19 +151,19 @@ impl Node {
     /// Records the slices that have sessions on other hosts.
     pub(super) fn record_sessions(&mut self, now: Time) {
         for service in &self.connections.follow.sessions {
-            let Some(held) = self.held.get(service) else { continue };
+            let Some(held) = self.handover.held.get(service) else { continue };
             let new = held.shared.difference(service_slices(&self.orphans.slices, service));
             if !new.is_empty() {
                 self.orphans.slices.entry(service.clone()).or_default().union_with(&new);
                 self.orphans.until = now + self.connections.follow.drain_timeout;
-                self.moves_stale = true;
+                self.handover.stale = true;
             }
         }
     }
 
     /// Drops the lists from failed hosts, once all hosts agree on which ones are alive.
     pub(super) fn clear_lists_from_down_hosts(&mut self) {
-        let peers = &self.peers;
+        let peers = &self.membership.peers;
         self.orphans.listed.retain(|host, _| peers.get(host).is_some_and(|peer| peer.alive));
     }
 
@@ -202,18 +202,19 @@ impl Node {
         }
         let ours = slices
             .iter()
-            .map(|(s, slices)| (s.clone(), slices.intersection(&self.retained_slices(s))))
+            .map(|(s, slices)| (s.clone(), slices.intersection(&self.handover.retained_slices(s))))
             .collect();
         merge_claims(self.orphans.listed.entry(host).or_default(), &ours);
-        self.moves_stale = true;
+        self.handover.stale = true;
     }
 
     /// Returns the `shared` slices for which all lists have been received.
     pub(super) fn successor_slices(&self, service: &str, shared: &SliceSet) -> SliceSet {
         let mut successor = shared.intersection(service_slices(&self.orphans.slices, service));
         if !self.has_all_connection_reports() {
-            successor = successor
-                .intersection(&self.held.get(service).map(|held| held.successor.clone()).unwrap_or_default());
+            successor = successor.intersection(
+                &self.handover.held.get(service).map(|held| held.successor.clone()).unwrap_or_default(),
+            );
         }
         if successor.is_empty() || self.is_rule_disabled(Broken::NoLists) {
             return successor;
@@ -224,12 +225,13 @@ impl Node {
         successor
     }
 
-    /// Returns the lists that the kernel needs for the `heir` slices, as a set of slices per host.
+    /// Returns the lists that the kernel needs for the `successor` slices, as a set of slices per host.
     ///
     /// The current lists are kept until all hosts agree, because a host that only we consider down may still be alive
     /// and have connections.
     pub(super) fn lists_for(&self, service: &str, successor: &SliceSet) -> BTreeMap<String, SliceSet> {
         let known = self
+            .handover
             .held
             .get(service)
             .filter(|_| !self.has_all_connection_reports())
@@ -246,13 +248,6 @@ impl Node {
         lists
     }
 
-    /// Returns the slices that we accept and will still accept after the pending change. Lists for slices that we
-    /// release can become incomplete immediately.
-    pub(super) fn retained_slices(&self, service: &str) -> SliceSet {
-        let target = self.pending.as_ref().map_or(&self.held, |pending| &pending.target);
-        target.get(service).map(|held| held.accepted.clone()).unwrap_or_default()
-    }
-
     /// Requests any missing lists.
     pub(super) fn request_lists(&mut self, now: Time) {
         if self.orphans.slices.is_empty() {
@@ -261,17 +256,17 @@ impl Node {
         if now >= self.orphans.until {
             let round = self.orphans.round + 1;
             self.orphans = Orphans { round, ..Orphans::default() };
-            self.moves_stale = true;
+            self.handover.stale = true;
             return;
         }
-        if !self.agreed {
+        if !self.agreement.agreed {
             // With a different config, the list may have to come from a different host.
             self.orphans.ask_at = None;
             return;
         }
         let mut wanted: BTreeMap<String, Claims> = BTreeMap::new();
         for (service, orphaned) in &self.orphans.slices {
-            let ours = self.retained_slices(service).intersection(orphaned);
+            let ours = self.handover.retained_slices(service).intersection(orphaned);
             for (host, moving) in self.hosts_with_moving_slices(service) {
                 let missing = ours.intersection(moving).difference(self.orphans.listed(host, service));
                 if !missing.is_empty() {
@@ -361,7 +356,9 @@ mod tests {
     fn slices_with_remote_sessions_need_lists() {
         let mut node = lone();
         let shared = claims().remove("dns").unwrap();
-        node.held.insert("dns".into(), crate::slice_states::ServiceSlices { shared, ..Default::default() });
+        node.handover
+            .held
+            .insert("dns".into(), crate::slice_states::ServiceSlices { shared, ..Default::default() });
         node.record_sessions(Time::default());
         assert_eq!(*node.orphans.slices(), Claims::new());
         node.connections.follow.sessions.insert("dns".into());

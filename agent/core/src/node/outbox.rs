@@ -111,8 +111,8 @@ impl Node {
     /// Builds this host's report.
     pub fn report(&self) -> Report {
         // Include hosts that are down, so that one that comes back can see that we stopped hearing from it.
-        let heard = self.peers.iter().map(|(n, p)| (n.clone(), p.ack()));
-        let outsiders = self.unlisted_hosts.iter().map(|(n, o)| (n.clone(), o.ack()));
+        let heard = self.membership.peers.iter().map(|(n, p)| (n.clone(), p.ack()));
+        let unlisted = self.membership.unlisted_hosts.iter().map(|(n, o)| (n.clone(), o.ack()));
         Report {
             host: self.me.clone(),
             stamp: self.stamp,
@@ -120,23 +120,25 @@ impl Node {
             mac: self.mac,
             state: self.state(),
             weight: self.weight,
-            isolated: self.isolated,
-            candidate: self.candidate_since.is_some() || self.may_take_over_alone(),
-            view: self.view.as_ref().filter(|v| self.view_covers_serving_peers(v)).map(|v| v.id),
+            isolated: self.isolation.isolated,
+            candidate: self.joining.candidate_since.is_some() || self.may_take_over_alone(),
+            view: self.agreement.view.as_ref().filter(|v| self.view_covers_serving_peers(v)).map(|v| v.id),
             drained: self.drained.clone(),
             health_failures: self.health_failures.clone(),
             holds: self.holds.clone(),
             no_delivery: self.has_delivery_failure(),
-            delivery: self.delivery.clone(),
+            delivery: self.delivery.probes.clone(),
             staged: self.staged.as_ref().map(|s| s.cluster.config),
-            claims: slice_states::select_per_service(&self.held, |h| h.accepted.clone()),
-            relayed: relayed(&self.held),
-            ready: non_empty_claims(self.ready.iter().map(|(service, slices)| (service, slices.clone()))),
+            claims: slice_states::select_per_service(&self.handover.held, |h| h.accepted.clone()),
+            relayed: relayed(&self.handover.held),
+            ready: non_empty_claims(
+                self.handover.ready.iter().map(|(service, slices)| (service, slices.clone())),
+            ),
             moving: non_empty_claims(
-                self.held.iter().map(|(service, held)| (service, held.connection_only_slices())),
+                self.handover.held.iter().map(|(service, held)| (service, held.connection_only_slices())),
             ),
             left: self.connections.left,
-            heard: heard.chain(outsiders).collect(),
+            heard: heard.chain(unlisted).collect(),
         }
     }
 }
@@ -159,12 +161,12 @@ impl Node {
     /// Returns the additional fields that a peer attaches to its reports.
     pub fn report_extension_for(&self, host: &str) -> &ReportExtension {
         static NOTHING: ReportExtension = ReportExtension::empty();
-        self.extensions.get(host).unwrap_or(&NOTHING)
+        self.membership.extensions.get(host).unwrap_or(&NOTHING)
     }
 
     /// Returns a host's report fields that were added in protocol version 9.
     pub fn extras_of(&self, host: &str) -> Extras {
-        self.extras.get(host).copied().unwrap_or_default()
+        self.membership.extras.get(host).copied().unwrap_or_default()
     }
 }
 

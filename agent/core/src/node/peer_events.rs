@@ -29,10 +29,10 @@ pub(super) fn events_between(before: &Report, now: &Report) -> Vec<Event> {
         now.health_failures.iter().filter(|(service, _)| !before.health_failures.contains_key(*service));
     let rose = before.health_failures.keys().filter(|service| !now.health_failures.contains_key(*service));
     let changes = fell.map(|(service, why)| (service, Some(why.clone()))).chain(rose.map(|s| (s, None)));
-    events.extend(changes.map(|(service, ill)| Event::Health {
+    events.extend(changes.map(|(service, failure)| Event::Health {
         host: host(),
         service: service.clone(),
-        health_failure: ill,
+        health_failure: failure,
     }));
     events
 }

@@ -8,9 +8,9 @@ use crate::probe_results::ProbeResults;
 
 impl Node {
     /// Records this host's own probe results.
-    pub(super) fn set_probe_results(&mut self, findings: ProbeResults) {
-        if self.probe_results != findings {
-            self.probe_results = findings;
+    pub(super) fn set_probe_results(&mut self, results: ProbeResults) {
+        if self.probe_results != results {
+            self.probe_results = results;
             self.outbox.queue_broadcast();
         }
     }

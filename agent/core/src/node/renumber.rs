@@ -21,34 +21,35 @@ impl Node {
     pub fn visit_stamps(&self, tell: &mut dyn FnMut(&str, Stamp)) {
         let Stamp { incarnation, .. } = self.stamp;
         tell(&self.me, Stamp { incarnation, seq: 0 });
-        for (name, peer) in &self.peers {
+        for (name, peer) in &self.membership.peers {
             tell(name, peer.stamp);
             tell(&self.me, Stamp { incarnation, seq: peer.acked_seq.unwrap_or(0) });
         }
-        self.view.iter().for_each(|view| visit_member_stamps(&view.members, tell));
-        self.saved_checkpoint.iter().for_each(|checkpoint| checkpoint.visit_stamps(tell));
+        self.agreement.view.iter().for_each(|view| visit_member_stamps(&view.members, tell));
+        self.checkpoints.saved.iter().for_each(|checkpoint| checkpoint.visit_stamps(tell));
     }
 
     /// Returns this host's current view.
     pub fn view(&self) -> Option<&View> {
-        self.view.as_ref()
+        self.agreement.view.as_ref()
     }
 
     /// Renumbers all stored stamps and remaps the view IDs in the peers' reports.
     pub fn renumber(&mut self, rename: Rename<'_>, view: &dyn Fn(ViewId) -> ViewId) {
         // Tables are recomputed on demand.
-        self.tables.clear();
+        self.agreement.tables.clear();
         // An empty entry is equivalent to a missing one.
-        self.handed.retain(|_, handed| !handed.is_empty());
+        self.handover.handed.retain(|_, handed| !handed.is_empty());
         let Stamp { incarnation, seq } = self.stamp;
         let ours = |seq| rename(&self.me, Stamp { incarnation, seq }).seq;
-        (self.view_seq, self.complete_view_seq) = (ours(self.view_seq), ours(self.complete_view_seq));
-        self.before_beat = ours(self.before_beat + 1) - 1;
+        (self.agreement.view_seq, self.agreement.complete_view_seq) =
+            (ours(self.agreement.view_seq), ours(self.agreement.complete_view_seq));
+        self.agreement.before_beat = ours(self.agreement.before_beat + 1) - 1;
         self.lease.first = self.lease.first.map(ours);
         // A report that can no longer be acknowledged gets the same number as the next one.
         self.lease.published.retain(|&(seq, _)| ours(seq) < ours(seq + 1));
         self.lease.published.iter_mut().for_each(|(seq, _)| *seq = ours(*seq));
-        for (name, peer) in &mut self.peers {
+        for (name, peer) in &mut self.membership.peers {
             normalize_return_time(peer, &self.timing, self.last_step);
             peer.acked_seq = peer.acked_seq.map(ours);
             peer.stamp = rename(name, peer.stamp);
@@ -60,11 +61,11 @@ impl Node {
         }
         let next = rename(&self.me, Stamp { incarnation, seq: seq + 1 });
         self.stamp = Stamp { seq: next.seq - 1, ..next };
-        if let Some(view) = &mut self.view {
+        if let Some(view) = &mut self.agreement.view {
             rename_members(&mut view.members, rename);
             *view = View::new(&self.cluster, core::mem::take(&mut view.members));
         }
-        if let Some(checkpoint) = &mut self.saved_checkpoint {
+        if let Some(checkpoint) = &mut self.checkpoints.saved {
             checkpoint.renumber(&self.me, rename);
         }
     }

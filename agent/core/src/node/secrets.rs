@@ -4,12 +4,14 @@
 //! is serving, the sides take turns in order of host name. A side with more than half of the hosts does not wait for
 //! its turn.
 
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use serde::Serialize;
 
-use super::{HoldReason, Node};
+use super::{HoldReason, Node, UNAUTHENTICATED_INTERVAL};
 use crate::time::Time;
 
 /// A configured host whose datagrams fail authentication.
@@ -19,18 +21,37 @@ pub(super) struct OtherSecret {
     pub last_heard: Time,
 }
 
-impl Node {
+/// The configured hosts that appear to use a different secret.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct OtherSecrets {
+    pub unauthenticated: BTreeMap<String, OtherSecret>,
+    /// The hosts that claim to be serving, and when that was last observed.
+    pub serving: BTreeMap<String, Time>,
+}
+
+impl OtherSecrets {
     /// Records a datagram from a configured host's address that failed authentication.
-    pub(super) fn handle_unauthenticated(&mut self, now: Time, host: String) {
+    pub(super) fn record_unauthenticated(&mut self, now: Time, host: String) {
         let new = OtherSecret { first_heard: now, last_heard: now };
         self.unauthenticated.entry(host).or_insert(new).last_heard = now;
     }
 
+    /// Forgets the hosts that have been silent for `expiry`.
+    pub(super) fn expire(&mut self, now: Time, expiry: Duration) {
+        let is_recent = |at: Time| now.since(at) < expiry + UNAUTHENTICATED_INTERVAL;
+        self.unauthenticated.retain(|_, other| is_recent(other.last_heard));
+        self.serving.retain(|_, at| is_recent(*at));
+    }
+}
+
+impl Node {
     /// Returns the hold reason if this joining host must wait for `missing` hosts that use a different secret.
     pub(super) fn wait_for_other_secret(&self, now: Time, missing: &[String]) -> Option<HoldReason> {
-        let others = || self.unauthenticated.iter().filter(|(host, _)| missing.contains(host));
+        let others = || self.secrets.unauthenticated.iter().filter(|(host, _)| missing.contains(host));
         let newest = others().map(|(_, other)| other.first_heard).max()?;
-        if self.is_majority(|_| true) || self.peers.values().any(|p| p.alive && p.report.state.is_serving()) {
+        if self.is_majority(|_| true)
+            || self.membership.peers.values().any(|p| p.alive && p.report.state.is_serving())
+        {
             return None;
         }
         let hosts: Vec<String> = others().map(|(host, _)| host.clone()).collect();
@@ -42,12 +63,11 @@ impl Node {
         // waiting.
         let turn = self.listening_period() + self.timing.silence_timeout();
         let end = newest + (turn + self.expiry()) * ahead + turn;
-        if hosts.iter().any(|host| self.serving_with_other_secret.contains_key(host))
-            || now + self.expiry() < end
-        {
+        if hosts.iter().any(|host| self.secrets.serving.contains_key(host)) || now + self.expiry() < end {
             return Some(HoldReason::Secret { hosts });
         }
-        let has_announced = self.candidate_since.is_some_and(|since| now.since(since) >= self.expiry());
+        let has_announced =
+            self.joining.candidate_since.is_some_and(|since| now.since(since) >= self.expiry());
         (now < end || !has_announced).then(|| HoldReason::Listening { missing: missing.to_vec() })
     }
 }

@@ -74,7 +74,7 @@ impl Node {
     pub fn status(&self, now: Time) -> Status {
         let services = self.cluster.service_names().map(|name| {
             let none = ServiceSlices::default();
-            let held = self.held.get(name).unwrap_or(&none);
+            let held = self.handover.held.get(name).unwrap_or(&none);
             let mine = self.assigned_slices(name);
             let moves = held.all_relaying().union(&held.incoming).union(&held.taking);
             let unsettled =
@@ -85,14 +85,14 @@ impl Node {
         });
         Status {
             state: self.state(),
-            hold: self.hold.clone(),
-            view: self.view.as_ref().map(|v| v.id),
+            hold: self.joining.hold.clone(),
+            view: self.agreement.view.as_ref().map(|v| v.id),
             // A host that is waiting to serve agrees to a view in which it owns nothing.
-            agreed: self.agreed && self.hold.is_none(),
+            agreed: self.agreement.agreed && self.joining.hold.is_none(),
             hosts: self.hosts(now),
             services: services.collect(),
-            unauthenticated: self.unauthenticated.keys().cloned().collect(),
-            other_version: self.other_version_hosts(|_| true),
+            unauthenticated: self.secrets.unauthenticated.keys().cloned().collect(),
+            other_version: self.other_versions.hosts(|_| true),
         }
     }
 
@@ -100,9 +100,9 @@ impl Node {
         // The reasons are based on the current view, whether or not it is agreed. Without a view they are unknown.
         let of =
             |members| self.cluster.services.iter().map(move |s| (s, s.ineligible(&self.cluster, members)));
-        let ineligible: Vec<_> = self.view.iter().flat_map(|view| of(&view.members)).collect();
+        let ineligible: Vec<_> = self.agreement.view.iter().flat_map(|view| of(&view.members)).collect();
         let host = |(name, &weight): (&String, &u8)| {
-            let (heard_ms, report) = match self.peers.get(name) {
+            let (heard_ms, report) = match self.membership.peers.get(name) {
                 _ if *name == self.me => (Some(0), Arc::new(self.report())),
                 Some(peer) => (Some(now.since(peer.heard).as_millis() as u64), Arc::clone(&peer.report)),
                 None => {
@@ -116,7 +116,7 @@ impl Node {
             };
             let answered = |p: &Peer| Some(p.heard.since(p.basis?).as_millis() as u64);
             HostStatus {
-                ack_delay_ms: self.peers.get(name).and_then(answered),
+                ack_delay_ms: self.membership.peers.get(name).and_then(answered),
                 name: name.clone(),
                 alive: *name == self.me || self.is_peer_alive(name),
                 heard_ms,
@@ -129,7 +129,7 @@ impl Node {
 
     /// Returns a peer's last report if the peer was heard from within the expiry period.
     pub fn live_report(&self, host: &str) -> Option<&Report> {
-        self.peers.get(host).filter(|p| p.alive).map(|p| &*p.report)
+        self.membership.peers.get(host).filter(|p| p.alive).map(|p| &*p.report)
     }
 
     /// Returns whether a peer was heard from within the expiry period.
@@ -139,14 +139,17 @@ impl Node {
 
     /// Returns the MAC address of a peer's service interface, according to its last report.
     pub fn peer_mac(&self, host: &str) -> Option<[u8; 6]> {
-        self.peers.get(host).map(|p| p.report.mac).filter(|mac| *mac != [0; 6])
+        self.membership.peers.get(host).map(|p| p.report.mac).filter(|mac| *mac != [0; 6])
     }
 
     /// Returns whether no slice is in transit between this host and another.
     pub fn is_settled(&self) -> bool {
         let still =
             |h: &ServiceSlices| h.all_relaying().is_empty() && h.incoming.is_empty() && h.taking.is_empty();
-        self.phase == Phase::Serving && self.pending.is_none() && self.agreed && self.held.values().all(still)
+        self.phase == Phase::Serving
+            && self.handover.pending.is_none()
+            && self.agreement.agreed
+            && self.handover.held.values().all(still)
     }
 
     /// Returns the ownership table of a service.
@@ -154,7 +157,7 @@ impl Node {
     /// The table is based on the last agreed view or, without agreement, on the last view that was stable for a
     /// heartbeat. Returns `None` while this host is joining for the first time.
     pub fn table(&self, service: &str) -> Option<&Table> {
-        self.tables.current()?.get(service)
+        self.agreement.tables.current()?.get(service)
     }
 
     /// Returns this host's phase.
@@ -170,7 +173,7 @@ impl Node {
 
     /// Returns whether every live host uses this host's view and has acknowledged that this host entered it.
     pub fn agreed(&self) -> bool {
-        self.agreed
+        self.agreement.agreed
     }
 
     /// Returns the ID of the active config.
@@ -180,7 +183,7 @@ impl Node {
 
     /// Returns the claims of all hosts that may be alive, including this one.
     pub fn claims(&self) -> BTreeMap<&str, Claims> {
-        let peers = self.peers.iter().filter(|(_, p)| p.alive);
+        let peers = self.membership.peers.iter().filter(|(_, p)| p.alive);
         let mut claims: BTreeMap<&str, _> =
             peers.map(|(n, p)| (n.as_str(), p.report.claims.clone())).collect();
         claims.insert(&self.me, self.own_claims());
@@ -189,6 +192,6 @@ impl Node {
 
     /// Returns the slices in which this host's kernel may be accepting new flows.
     pub fn own_claims(&self) -> Claims {
-        slice_states::select_per_service(&self.held, |h| h.accepted.clone())
+        slice_states::select_per_service(&self.handover.held, |h| h.accepted.clone())
     }
 }

@@ -39,12 +39,12 @@ pub(super) fn host(others: &[&str]) -> Node {
     };
     let timing = Timing { heartbeat: ms(100), lease: ms(800) };
     let mut node = Node::new("b", cluster, timing, 7, NOW - ms(10_000));
-    node.pending = None;
+    node.handover.pending = None;
     node.phase = Phase::Serving;
-    node.isolated = false;
-    (node.last_step, node.last_frame, node.next_heartbeat) = (NOW, NOW, NOW + ms(100));
+    node.isolation.isolated = false;
+    (node.last_step, node.isolation.last_frame, node.next_heartbeat) = (NOW, NOW, NOW + ms(100));
     for &other in others {
-        node.extensions.insert(
+        node.membership.extensions.insert(
             other.into(),
             ReportExtension { protocol_version: PROTOCOL_VERSION, ..ReportExtension::default() },
         );
@@ -53,12 +53,12 @@ pub(super) fn host(others: &[&str]) -> Node {
         let known = PeerAckState { basis: NOW, constant_since: NOW - ms(5000), silent: ms(0), heard: stamp };
         let mut peer = Peer::from_checkpoint(NOW, Arc::new(report), true, Some(known));
         peer.acked_seq = Some(50);
-        node.peers.insert(other.into(), peer);
+        node.membership.peers.insert(other.into(), peer);
     }
     node.stamp.seq = 39;
     node.update_view();
-    let view = node.view.as_ref().map(|view| view.id);
-    node.peers.values_mut().for_each(|peer| Arc::make_mut(&mut peer.report).view = view);
+    let view = node.agreement.view.as_ref().map(|view| view.id);
+    node.membership.peers.values_mut().for_each(|peer| Arc::make_mut(&mut peer.report).view = view);
     node.update_tables();
     for seq in 40..=50 {
         node.lease.published(seq, NOW - ms(100) * (50 - seq as u32), ms(800));
@@ -66,15 +66,15 @@ pub(super) fn host(others: &[&str]) -> Node {
     node.stamp.seq = 50;
     node.lease.sent(NOW);
     (node.lease.granted, node.lease.confirmed) = (Some(NOW + ms(800)), Some(NOW + ms(800)));
-    node.agreed = true;
-    node.moves_stale = false;
+    node.agreement.agreed = true;
+    node.handover.stale = false;
     node.actions.clear();
     node.outbox.clear();
     node
 }
 
 pub(super) fn peer<'a>(node: &'a mut Node, name: &str) -> &'a mut Peer {
-    node.peers.get_mut(name).unwrap()
+    node.membership.peers.get_mut(name).unwrap()
 }
 
 /// Returns a peer's last report.

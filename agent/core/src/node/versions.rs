@@ -10,8 +10,10 @@
 //!    about to serve.
 //! 4. If both versions are serving because they could not reach each other earlier, the older version yields.
 
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use serde::Serialize;
 
@@ -30,6 +32,42 @@ pub(super) struct OtherVersionPeer {
     newer: bool,
 }
 
+/// The configured hosts that have been heard with a different protocol version.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct OtherVersions {
+    pub peers: BTreeMap<String, OtherVersionPeer>,
+}
+
+impl OtherVersions {
+    /// Clears the arrival time of expired reports, but keeps their stamps.
+    pub(super) fn expire(&mut self, now: Time, expiry: Duration) {
+        for peer in self.peers.values_mut() {
+            peer.heard = peer.heard.filter(|&heard| now.since(heard) < expiry);
+        }
+    }
+
+    /// Returns the configured hosts that currently use a different protocol version and satisfy `is_such`.
+    pub(super) fn hosts(&self, is_such: impl Fn(&OtherVersionPeer) -> bool) -> Vec<String> {
+        let such = self.peers.iter().filter(|(_, peer)| peer.heard.is_some() && is_such(peer));
+        such.map(|(host, _)| host.clone()).collect()
+    }
+
+    /// Returns the hosts with a different version that a joining host must wait for.
+    pub(super) fn blocking_hosts(&self) -> Vec<String> {
+        self.hosts(|f| f.part == ServingRole::Serving || f.newer && f.part == ServingRole::Candidate)
+    }
+
+    /// Returns whether hosts with a different version are serving or about to serve.
+    pub(super) fn is_serving(&self) -> bool {
+        !self.hosts(|f| f.part != ServingRole::None).is_empty()
+    }
+
+    /// Returns the serving hosts that use a newer version. A serving host must yield to them.
+    pub(super) fn serving_newer_hosts(&self) -> Vec<String> {
+        self.hosts(|f| f.newer && f.part == ServingRole::Serving)
+    }
+}
+
 impl Node {
     /// Processes a report that uses a different protocol version.
     pub(super) fn handle_other_version(
@@ -40,53 +78,22 @@ impl Node {
         part: ServingRole,
         newer: bool,
     ) {
-        let known = self.foreign.get(&host);
+        let known = self.other_versions.peers.get(&host);
         if host == self.me
             || !self.cluster.hosts.contains_key(&host)
             || known.is_some_and(|known| known.stamp >= stamp)
         {
             return;
         }
-        self.foreign.insert(host, OtherVersionPeer { stamp, heard: Some(now), part, newer });
-    }
-
-    /// Clears the arrival time of expired reports, but keeps their stamps.
-    pub(super) fn expire_other_version_peers(&mut self, now: Time) {
-        let expiry = self.expiry();
-        for foreign in self.foreign.values_mut() {
-            foreign.heard = foreign.heard.filter(|&heard| now.since(heard) < expiry);
-        }
-    }
-
-    /// Returns the configured hosts that currently use a different protocol version and satisfy `is_such`.
-    pub(super) fn other_version_hosts(&self, is_such: impl Fn(&OtherVersionPeer) -> bool) -> Vec<String> {
-        let such = self.foreign.iter().filter(|(_, foreign)| foreign.heard.is_some() && is_such(foreign));
-        such.map(|(host, _)| host.clone()).collect()
-    }
-
-    /// Returns the hosts with a different version that a joining host must wait for.
-    pub(super) fn blocking_other_version_hosts(&self) -> Vec<String> {
-        self.other_version_hosts(|f| {
-            f.part == ServingRole::Serving || f.newer && f.part == ServingRole::Candidate
-        })
-    }
-
-    /// Returns whether hosts with a different version are serving or about to serve.
-    pub(super) fn is_other_version_serving(&self) -> bool {
-        !self.other_version_hosts(|f| f.part != ServingRole::None).is_empty()
+        self.other_versions.peers.insert(host, OtherVersionPeer { stamp, heard: Some(now), part, newer });
     }
 
     /// Prevents a leaving host without slices from serving as a last resort, because hosts with a different version do
     /// not wait for it.
     pub(super) fn yield_to_other_version(&mut self) {
-        let yields = self.is_other_version_serving();
+        let yields = self.other_versions.is_serving();
         if let Phase::Leaving(leave) = &mut self.phase {
             leave.yields |= yields;
         }
-    }
-
-    /// Returns the serving hosts that use a newer version. A serving host must yield to them.
-    pub(super) fn serving_newer_version_hosts(&self) -> Vec<String> {
-        self.other_version_hosts(|f| f.newer && f.part == ServingRole::Serving)
     }
 }

@@ -50,7 +50,7 @@ fn view_counts_as_vote_only_without_serving_outsiders() {
         assert!(node.report().view.is_some());
         peer(&mut node, "a").alive = alive;
         (report(&mut node, "a").config, report(&mut node, "a").state) = (OTHER, state);
-        node.view_stale = true;
+        node.agreement.stale = true;
         node.update_view();
         assert_eq!(node.report().view.is_some(), votes, "{state:?}, alive: {alive}");
     }
@@ -60,7 +60,7 @@ fn view_counts_as_vote_only_without_serving_outsiders() {
 fn earlier_acks_do_not_confirm_new_view() {
     let mut node = host(&["a", "c"]);
     peer(&mut node, "c").alive = false;
-    node.view_stale = true;
+    node.agreement.stale = true;
     node.update_view();
     // The next report is the first to contain the new view.
     assert_eq!((node.view_entry_seq(), node.stamp.seq), (51, 50));
@@ -83,16 +83,16 @@ fn single_mode_holder_changes_only_after_all_slices_move() {
         let mut node = host(&["a", "c"]);
         let service = &mut node.cluster.services[0];
         (service.mode, service.hosts) = (Mode::Single { preempt }, vec![(owner.into(), None)]);
-        node.tables.clear();
+        node.agreement.tables.clear();
         node.update_tables();
         let all: vec::Vec<u32> = (0..accepted).collect();
-        node.held.entry("dns".into()).or_default().accepted = set(&all);
+        node.handover.held.entry("dns".into()).or_default().accepted = set(&all);
         if before {
             node.holds.insert("dns".into());
         }
         node.update_holds();
         assert_eq!(!node.holds.is_empty(), after, "{owner}'s service, {accepted} slices, held: {before}");
-        assert_eq!(node.view_stale, before != after);
+        assert_eq!(node.agreement.stale, before != after);
     }
 }
 
@@ -102,11 +102,11 @@ fn reuses_cached_tables_when_host_restarts_or_returns() {
     let mut node = host(&["a", "c"]);
     let mut changes = |change: fn(&mut Peer)| {
         change(peer(&mut node, "a"));
-        node.view_stale = true;
+        node.agreement.stale = true;
         node.update_view();
         node.update_tables();
         let present = node.table("dns").map(|table| table.slices_of("a").count() > 0);
-        (node.tables.kept.len(), present)
+        (node.agreement.tables.kept.len(), present)
     };
     assert_eq!(changes(|p| p.alive = false), (2, Some(false)));
     assert_eq!(changes(|p| p.alive = true), (2, Some(true)));

@@ -82,7 +82,7 @@ fn does_not_yield_to_down_hosts_or_hosts_staging_our_config() {
 #[test]
 fn outvoted_host_resumes_when_peers_adopt_its_config() {
     let mut node = host(&["a", "c"]);
-    node.held.entry("dns".into()).or_default().moving = set(&[1]);
+    node.handover.held.entry("dns".into()).or_default().moving = set(&[1]);
     ["a", "c"].iter().for_each(|name| report(&mut node, name).config = OTHER);
     for (changes, state) in [("", HostState::Leaving), ("a", HostState::Leaving), ("c", HostState::Serving)] {
         if !changes.is_empty() {
@@ -103,7 +103,9 @@ fn waits_for_hosts_not_listed_in_config() {
         node
     };
     let hears = |node: &mut Node, name: &str, seq, state, protocol_version| {
-        node.extensions.insert(name.into(), ReportExtension { protocol_version, ..ReportExtension::empty() });
+        node.membership
+            .extensions
+            .insert(name.into(), ReportExtension { protocol_version, ..ReportExtension::empty() });
         let stamp = Stamp { incarnation: 1, seq };
         let report = Arc::new(Report::minimal(name.into(), stamp, OTHER, state));
         node.handle_report(NOW, ReceivedReport { report, stamp, acknowledged: None });
@@ -114,7 +116,7 @@ fn waits_for_hosts_not_listed_in_config() {
     hears(&mut node, "x", 2, HostState::Serving, 8);
     assert_eq!(node.outvoted_by(), Some(names(&["x"])));
     assert!(
-        node.peers.is_empty() && node.report().heard.contains_key("x"),
+        node.membership.peers.is_empty() && node.report().heard.contains_key("x"),
         "it is answered, and counts for nothing else"
     );
     node.expire(NOW + node.expiry());
@@ -126,7 +128,7 @@ fn waits_for_hosts_not_listed_in_config() {
     assert_eq!(node.outvoted_by(), None, "they wait, and may be on their way to our definition");
     hears(&mut node, "y", 2, HostState::Serving, 8);
     assert_eq!(node.outvoted_by(), Some(names(&["x", "y"])));
-    node.held.entry("dns".into()).or_default().accepted = set(&[1, 2]);
+    node.handover.held.entry("dns".into()).or_default().accepted = set(&[1, 2]);
     node.connections.follow.services.insert("dns".into());
     node.yield_if_outvoted(NOW);
     assert!(node.yields());

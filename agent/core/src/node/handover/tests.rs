@@ -22,15 +22,15 @@ fn slice_of(node: &Node, host: &str) -> u32 {
 fn arrange(node: &mut Node, slice: u32, words: &str) {
     let one = || claims(&[slice]);
     for word in words.split(", ").filter(|word| !word.is_empty()) {
-        let held = node.held.entry(DNS.into()).or_default();
+        let held = node.handover.held.entry(DNS.into()).or_default();
         match word.split(' ').collect::<Vec<_>>()[..] {
             ["accepts"] => held.accepted.insert(slice),
             ["incoming"] => held.incoming.insert(slice),
             ["sends", "to", to] => held.relaying.entry(to.into()).or_default().insert(slice),
-            ["taken"] => node.handed.insert(DNS.into(), set(&[slice])).is_none(),
-            ["tail"] => node.relay_until.replace(NOW + ms(1)).is_none(),
-            ["patient"] => node.handover_deadline.replace(NOW + ms(1)).is_none(),
-            ["disagrees"] => core::mem::take(&mut node.agreed),
+            ["taken"] => node.handover.handed.insert(DNS.into(), set(&[slice])).is_none(),
+            ["tail"] => node.handover.relay_until.replace(NOW + ms(1)).is_none(),
+            ["patient"] => node.handover.deadline.replace(NOW + ms(1)).is_none(),
+            ["disagrees"] => core::mem::take(&mut node.agreement.agreed),
             [host, "is", "dead"] => core::mem::take(&mut peer(node, host).alive),
             [host, "claims"] => core::mem::replace(&mut report(node, host).claims, one()).is_empty(),
             [host, "is", "ready"] => core::mem::replace(&mut report(node, host).ready, one()).is_empty(),
@@ -100,8 +100,8 @@ fn requested_change(node: &mut Node) -> Option<Change> {
 fn handover_times_out_after_one_and_a_half_expiry_periods() {
     let mut node = host(&["a", "c"]);
     let (mine, slice) = (node.assigned_slices(DNS), slice_of(&node, "a"));
-    node.held.entry(DNS.into()).or_default().accepted = mine.union(&set(&[slice]));
-    node.agreed = false;
+    node.handover.held.entry(DNS.into()).or_default().accepted = mine.union(&set(&[slice]));
+    node.agreement.agreed = false;
     for at in [0, 1304] {
         node.hand_over(NOW + ms(at), false, true);
         assert_eq!(requested_change(&mut node), None, "after {at} ms");
@@ -113,7 +113,7 @@ fn handover_times_out_after_one_and_a_half_expiry_periods() {
 #[test]
 fn retries_rejected_kernel_change_after_one_heartbeat() {
     let mut node = host(&["a", "c"]);
-    node.moves_stale = true;
+    node.handover.stale = true;
     node.hand_over(NOW, false, true);
     let first = requested_change(&mut node).unwrap();
     assert_eq!(first.slices[DNS].accepted, node.assigned_slices(DNS));
@@ -130,7 +130,7 @@ fn only_one_kernel_change_is_in_flight() {
     let mut asks = |slices: &[u32], answered: u64| {
         node.handle_commit(NOW, answered, true);
         report(&mut node, "a").claims = claims(slices);
-        node.moves_stale = true;
+        node.handover.stale = true;
         node.hand_over(NOW, false, true);
         requested_change(&mut node).map(|change| change.id)
     };
@@ -145,7 +145,7 @@ fn only_one_kernel_change_is_in_flight() {
 fn acquires_no_slices_once_lease_expires() {
     for (left, acquires) in [(1, true), (0, false)] {
         let mut node = host(&["a", "c"]);
-        node.moves_stale = true;
+        node.handover.stale = true;
         node.lease.granted = Some(NOW + ms(left));
         node.hand_over(NOW, false, true);
         assert_eq!(
@@ -162,7 +162,7 @@ fn computes_ownership_only_for_agreed_or_stable_view() {
         [(false, false, true), (true, false, true), (false, true, true), (true, true, false)]
     {
         let mut node = host(&["a", "c"]);
-        node.tables.clear();
+        node.agreement.tables.clear();
         if !serves {
             node.phase = Phase::Joining { since: NOW };
         }
@@ -174,7 +174,7 @@ fn computes_ownership_only_for_agreed_or_stable_view() {
 #[test]
 fn relaying_continues_for_100_ms_after_takeover() {
     let mut node = host(&["a", "c"]);
-    node.held.entry(DNS.into()).or_default().relaying = [("a".into(), set(&[1, 2]))].into();
+    node.handover.held.entry(DNS.into()).or_default().relaying = [("a".into(), set(&[1, 2]))].into();
     *report(&mut node, "a") = Report { claims: claims(&[2, 3]), ..report(&mut node, "a").clone() };
     let says = peer(&mut node, "a").report.clone();
     for (at, hears, on, ends) in [
@@ -184,16 +184,16 @@ fn relaying_continues_for_100_ms_after_takeover() {
         (110, true, false, true),
     ] {
         if hears {
-            node.record_handed_over(&says);
-            assert_eq!(node.handed, claims(&[2]));
+            node.handover.record_handed_over(&says);
+            assert_eq!(node.handover.handed, claims(&[2]));
         }
         node.last_step = NOW + ms(at);
-        node.end_relays(node.last_step);
-        assert_eq!((node.in_relay_tail(), node.moves_stale), (on, ends), "after {at} ms");
+        node.handover.end_relays(node.last_step);
+        assert_eq!((node.in_relay_tail(), node.handover.stale), (on, ends), "after {at} ms");
     }
-    node.handed.clear();
-    node.end_relays(NOW + ms(111));
-    assert_eq!(node.relay_until, None);
+    node.handover.handed.clear();
+    node.handover.end_relays(NOW + ms(111));
+    assert_eq!(node.handover.relay_until, None);
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn change_reports_acquired_and_released_slices() {
         report(&mut node, "c").claims = claims(&[1, 2]);
         let dead = peer(&mut node, "c").report.clone();
         node.record_host_failure(NOW, &dead);
-        node.held.entry(DNS.into()).or_default().accepted = set(before);
+        node.handover.held.entry(DNS.into()).or_default().accepted = set(before);
         actions(&mut node);
         let target = ServiceSlices { accepted: set(after), ..ServiceSlices::default() };
         node.apply([(DNS.into(), target)].into());
@@ -223,7 +223,7 @@ fn change_reports_acquired_and_released_slices() {
         // Hosts that relay to this one must be notified of the acquisition immediately.
         let is_told = |actions: &[Action]| actions.iter().any(|a| matches!(a, Action::Publish { .. }));
         assert_eq!(is_told(&actions(&mut node)), acquired > 0);
-        node.handle_commit(NOW, node.change_id, true);
+        node.handle_commit(NOW, node.handover.change_id, true);
         assert_eq!(node.own_claims(), claims(after));
         let moved = Event::SlicesMoved { acquired, released, owned: after.len() as u32 };
         let is_noted = actions(&mut node).contains(&Action::EmitEvent(moved));
@@ -245,7 +245,7 @@ fn all_claimed_requires_peers_to_claim_every_slice() {
 fn keeps_only_connections_from_previous_incarnation() {
     let mut node = host(&["a", "c"]);
     let held = ServiceSlices { accepted: set(&[1]), moving: set(&[2]), ..ServiceSlices::default() };
-    node.held = [(DNS.into(), held)].into();
+    node.handover.held = [(DNS.into(), held)].into();
     let left = ServiceSlices { moving: set(&[1, 2]), ..ServiceSlices::default() };
     assert_eq!(node.connections_only_states(), [(DNS.into(), left)].into());
 }
@@ -257,11 +257,11 @@ fn skips_handover_wait_when_no_slices_are_released() {
         let slice = (0..8).find(|slice| node.assigned_slices(DNS).contains(*slice) != gives).unwrap();
         arrange(&mut node, slice, "accepts, patient");
         if !gives {
-            node.held.entry(DNS.into()).or_default().accepted = node.assigned_slices(DNS);
+            node.handover.held.entry(DNS.into()).or_default().accepted = node.assigned_slices(DNS);
         }
-        node.moves_stale = true;
+        node.handover.stale = true;
         node.hand_over(NOW, false, true);
-        assert_eq!(node.handover_deadline.is_some(), gives);
+        assert_eq!(node.handover.deadline.is_some(), gives);
     }
 }
 

@@ -53,7 +53,8 @@ fn majority_lease_needs_acks_from_peers_that_can_take_over_alone() {
     let cases = [(8, false, 0, 800), (8, true, 0, 100), (8, true, 400, 800), (7, false, 0, 100)];
     for (protocol_version, candidate, heard_ago, until) in cases {
         let mut node = host(&["a", "c"]);
-        node.extensions
+        node.membership
+            .extensions
             .insert("a".into(), ReportExtension { protocol_version, ..ReportExtension::default() });
         let a = peer(&mut node, "a");
         (a.basis, a.heard) = (Some(NOW - ms(700)), NOW - ms(heard_ago));
@@ -78,7 +79,7 @@ fn majority_lease_expires_before_minority_takes_over() {
     {
         let mut node = host(&["a", "c"]);
         node.update_view();
-        node.complete_view_seq = if gives_notice { 0 } else { u64::MAX };
+        node.agreement.complete_view_seq = if gives_notice { 0 } else { u64::MAX };
         let a = peer(&mut node, "a");
         (a.basis, a.heard_majority) = (Some(NOW - ms(ago)), Some(NOW - ms(ago)));
         Arc::make_mut(&mut a.report).candidate = true;
@@ -121,7 +122,7 @@ fn majority_lease_is_limited_by_required_acks() {
         let mut node = host(others);
         node.partition = Partition::Majority;
         for (name, ago) in [("a", 500), ("c", 200), ("d", 300), ("e", 400)] {
-            if let Some(peer) = node.peers.get_mut(name) {
+            if let Some(peer) = node.membership.peers.get_mut(name) {
                 peer.basis = Some(NOW - ms(ago));
             }
         }
@@ -154,7 +155,7 @@ fn renews_lease_only_if_urgent_or_extended_by_half_a_heartbeat() {
         let renewal = Action::Renew { lease_until: NOW + ms(proven) };
         assert_eq!(actions(&mut node).contains(&renewal), renews, "{granted:?} {proven}");
         // The first lease allows slices to be acquired.
-        assert_eq!(node.moves_stale, granted.is_none());
+        assert_eq!(node.handover.stale, granted.is_none());
     }
 }
 

@@ -16,7 +16,7 @@ fn leaves(node: &Node) -> Leave {
 /// Returns a leaving host that still has open connections in its slices.
 fn busy(others: &[&str]) -> Node {
     let mut node = host(others);
-    node.held.entry("dns".into()).or_default().moving = set(&[1]);
+    node.handover.held.entry("dns".into()).or_default().moving = set(&[1]);
     node.leave(NOW, Cause::Requested);
     node
 }
@@ -58,7 +58,7 @@ fn re_adding_host_cancels_only_config_triggered_leave() {
 #[test]
 fn marks_last_resort_hosts_only_if_all_peers_support_it() {
     let marked = |node: &Node| {
-        let view = node.view.clone().unwrap();
+        let view = node.agreement.view.clone().unwrap();
         let last = view.members.into_iter().filter(|(_, member)| member.is_last_resort());
         last.map(|(host, _)| host).collect::<Vec<_>>()
     };
@@ -67,17 +67,17 @@ fn marks_last_resort_hosts_only_if_all_peers_support_it() {
     report(&mut node, "c").state = HostState::Joining;
     report(&mut node, "c").weight = 0;
     node.drained.insert("dns".into());
-    node.view_stale = true;
-    node.extensions.clear();
+    node.agreement.stale = true;
+    node.membership.extensions.clear();
     node.update_view();
     assert_eq!(marked(&node), [""; 0], "the others speak protocol 7");
     for name in ["a", "c"] {
-        node.extensions.insert(
+        node.membership.extensions.insert(
             name.into(),
             ReportExtension { protocol_version: SERVES_LAST, ..ReportExtension::empty() },
         );
     }
-    node.view_stale = true;
+    node.agreement.stale = true;
     node.update_view();
     assert_eq!(marked(&node), ["a", "b"], "who joins does not serve");
 }
@@ -101,9 +101,9 @@ fn leaving_host_yields_to_hosts_with_other_protocol_version() {
     {
         let mut node = busy(&["a"]);
         peer(&mut node, "a").alive = false;
-        node.majority_heard = NOW - ms(5000);
+        node.quorum.majority_heard = NOW - ms(5000);
         node.handle_other_version(NOW, "a".into(), Stamp { incarnation: 2, seq: 1 }, part, true);
         node.step(NOW, false);
-        assert_eq!(!node.held["dns"].accepted.is_empty(), takes, "{part:?}");
+        assert_eq!(!node.handover.held["dns"].accepted.is_empty(), takes, "{part:?}");
     }
 }

@@ -2,9 +2,12 @@ use alloc::borrow::ToOwned;
 
 use super::super::leaving::{Cause, Leave};
 use super::super::testing::{NOW, OUR_CONFIG, actions, host, ms, peer, report, set};
-use super::super::{Action, ConnectionTracking, Input, Partition, Sources, Staged};
+use super::super::{
+    Action, ConnectionTracking, HoldReason, Input, Partition, Recipients, Sources, Staged,
+    UNAUTHENTICATED_INTERVAL,
+};
 use super::*;
-use crate::report::{Claims, INCARNATION_MAX};
+use crate::report::{Claims, INCARNATION_MAX, ServingRole};
 use crate::view::ConfigId;
 
 const OTHER: ConfigId = ConfigId([9; 16]);
@@ -55,7 +58,7 @@ fn accepts_only_newer_reports_from_configured_hosts() {
     ];
     for (name, stamp, is_news) in cases {
         let mut node = host(&["a", "configured"]);
-        node.peers.remove("configured");
+        node.membership.peers.remove("configured");
         let mut cluster = node.cluster.clone();
         cluster.config = OTHER;
         cluster.hosts = [("staged".into(), 1)].into();
@@ -65,7 +68,11 @@ fn accepts_only_newer_reports_from_configured_hosts() {
         let state = if name == "leaving" { HostState::Leaving } else { HostState::Serving };
         let report = Arc::new(Report::minimal(name.into(), stamp, OUR_CONFIG, state));
         node.handle_report(NOW, ReceivedReport { report, stamp, acknowledged: None });
-        assert_eq!(node.peers.get(name).is_some_and(|p| p.heard == NOW), is_news, "{name} {stamp:?}");
+        assert_eq!(
+            node.membership.peers.get(name).is_some_and(|p| p.heard == NOW),
+            is_news,
+            "{name} {stamp:?}"
+        );
     }
 }
 
@@ -170,7 +177,7 @@ fn report_changes_invalidate_view_or_slices() {
     for (case, change, view, moves, told) in cases {
         let mut node = host(&["a", "c"]);
         deliver_report(&mut node, "a", None, change);
-        assert_eq!((node.view_stale, node.moves_stale), (*view, *moves), "{case}");
+        assert_eq!((node.agreement.stale, node.handover.stale), (*view, *moves), "{case}");
         let actions = actions(&mut node);
         assert!(actions.iter().all(|action| matches!(action, Action::EmitEvent(_))), "{case}: {actions:?}");
         assert_eq!(actions.len(), *told, "{case}: {actions:?}");
@@ -189,7 +196,7 @@ fn acks_waiting_peer_immediately() {
     ];
     for (case, change, told) in cases {
         let mut node = host(&["a", "c"]);
-        let view = node.view.as_ref().map(|view| view.id);
+        let view = node.agreement.view.as_ref().map(|view| view.id);
         change(peer(&mut node, "a"));
         deliver_report(&mut node, "a", None, |r| r.view = view);
         let answers =
@@ -220,7 +227,7 @@ fn new_incarnation_exceeds_any_seen_by_peers() {
             node.phase = phase;
             deliver_report(&mut node, "a", Some(heard), |_| {});
             assert_eq!((node.incarnation(), node.phase), (7, if next == 7 { phase } else { then }));
-            assert_eq!(node.name_conflicts > 0, next > 7 && phase != Phase::Left);
+            assert_eq!(node.name_conflicts.count > 0, next > 7 && phase != Phase::Left);
         }
     }
 }
@@ -246,12 +253,12 @@ fn isolated_host_with_two_live_peers_ends_incarnation() {
         (399, 400, |_| {}, false),
         (400, 399, |_| {}, false),
         (400, 400, |n| peer(n, "c").alive = false, false),
-        (400, 400, |n| n.isolated = true, false),
+        (400, 400, |n| n.isolation.isolated = true, false),
         (400, 400, |n| n.phase = Phase::Joining { since: NOW }, false),
     ];
     for (ears, back, change, ends) in cases {
         let mut node = host(&["a", "c"]);
-        node.last_frame = NOW - ms(*ears);
+        node.isolation.last_frame = NOW - ms(*ears);
         peer(&mut node, "a").back = NOW - ms(*back);
         change(&mut node);
         assert_eq!((node.restart_if_isolated(NOW), node.incarnation() > 7), (*ends, *ends));
@@ -266,13 +273,13 @@ fn isolated_host_with_two_live_peers_ends_incarnation() {
 fn listening_starts_after_kernel_reset_and_restarts_on_first_frame() {
     let mut node = host(&["a", "c"]);
     node.start_incarnation(NOW, 8);
-    node.handle_commit(NOW + ms(10), node.change_id, true);
-    assert_eq!((node.phase, node.isolated), (Phase::Joining { since: NOW + ms(10) }, true));
+    node.handle_commit(NOW + ms(10), node.handover.change_id, true);
+    assert_eq!((node.phase, node.isolation.isolated), (Phase::Joining { since: NOW + ms(10) }, true));
     deliver_report(&mut node, "a", None, |_| {});
     for at in [20, 30] {
         node.handle_frame(NOW + ms(at));
-        assert_eq!((node.phase, node.isolated), (Phase::Joining { since: NOW + ms(20) }, false));
-        assert_eq!(node.last_frame, NOW + ms(at));
+        assert_eq!((node.phase, node.isolation.isolated), (Phase::Joining { since: NOW + ms(20) }, false));
+        assert_eq!(node.isolation.last_frame, NOW + ms(at));
     }
     // Earlier reports are not acknowledged.
     assert_eq!(node.report().heard["a"], stamp(1, 0));
@@ -289,14 +296,19 @@ fn stall_does_not_count_as_peer_silence() {
         let before = NOW - ms(500);
         node.handle_other_version(before, "c".into(), stamp(1, 1), ServingRole::None, false);
         node.phase = Phase::Joining { since: before };
-        (node.last_frame, node.candidate_since, node.next_heartbeat) = (before, Some(before), NOW);
+        (node.isolation.last_frame, node.joining.candidate_since, node.next_heartbeat) =
+            (before, Some(before), NOW);
         peer(&mut node, "a").heard = before;
         node.compensate_for_stall(ms(gap));
         let Phase::Joining { since: listens } = node.phase else { panic!("{:?}", node.phase) };
-        let foreign = node.foreign["c"].heard;
-        let moved = [Some(peer(&mut node, "a").heard), Some(listens), node.candidate_since, foreign];
+        let foreign = node.other_versions.peers["c"].heard;
+        let moved = [Some(peer(&mut node, "a").heard), Some(listens), node.joining.candidate_since, foreign];
         assert_eq!(moved.map(|time| time.map(from_now)), [Some(since); 4], "{gap} ms");
-        assert_eq!((from_now(node.last_frame), from_now(node.next_heartbeat)), (ears, speaks), "{gap} ms");
+        assert_eq!(
+            (from_now(node.isolation.last_frame), from_now(node.next_heartbeat)),
+            (ears, speaks),
+            "{gap} ms"
+        );
     }
 }
 
@@ -321,11 +333,11 @@ fn silent_peer_and_related_state_expire() {
         peer(&mut node, "a").heard = NOW - ms(ago);
         (peer(&mut node, "c").heard, peer(&mut node, "c").alive) = (NOW - ms(5000), false);
         node.previous_config = Some((OTHER, NOW - ms(ago)));
-        node.handle_unauthenticated(NOW - ms(ago) - UNAUTHENTICATED_INTERVAL, "a".into());
+        node.secrets.record_unauthenticated(NOW - ms(ago) - UNAUTHENTICATED_INTERVAL, "a".into());
         node.expire(NOW);
         assert_eq!(peer(&mut node, "a").alive, !gone);
-        assert_eq!((node.view_stale, node.moves_stale), (gone, gone));
-        assert_eq!((node.previous_config.is_none(), node.unauthenticated.is_empty()), (gone, gone));
+        assert_eq!((node.agreement.stale, node.handover.stale), (gone, gone));
+        assert_eq!((node.previous_config.is_none(), node.secrets.unauthenticated.is_empty()), (gone, gone));
         let event = Event::HostDown { host: "a".into(), silent_ms: ago };
         let notes = if gone { [Action::EmitEvent(event)].into() } else { Vec::new() };
         assert_eq!(node.actions.drain(..).collect::<Vec<_>>(), notes);
@@ -345,20 +357,20 @@ fn slices_of_peer_missing_after_rejoin_are_orphaned() {
     assert_eq!(node.report().heard["a"], stamp(1, 0));
     node.record_lost_peers(NOW);
     assert_eq!(*node.orphans.slices(), claims(&[0, 2]));
-    assert!(node.peers.values().all(|peer| !peer.lost));
+    assert!(node.membership.peers.values().all(|peer| !peer.lost));
 }
 
 /// Simulates another machine that has used the host's name `times` times and was last heard from `ago` milliseconds
 /// ago.
 fn set_name_conflict(node: &mut Node, times: u32, ago: u64) {
-    (node.name_conflicts, node.duplicate_name) = (times, Some((stamp(8, 1), NOW - ms(ago))));
+    (node.name_conflicts.count, node.name_conflicts.last) = (times, Some((stamp(8, 1), NOW - ms(ago))));
 }
 
 /// Makes `a` serve with a different secret, and puts `c`, which uses our secret, into `state`.
 fn set_peer_with_other_secret(node: &mut Node, state: HostState) {
-    node.peers.remove("a");
-    node.serving_with_other_secret.insert("a".into(), NOW);
-    node.vip_responder = Some([2; 6]);
+    node.membership.peers.remove("a");
+    node.secrets.serving.insert("a".into(), NOW);
+    node.joining.vip_responder = Some([2; 6]);
     report(node, "c").state = state;
 }
 
@@ -366,7 +378,7 @@ fn set_peer_with_other_secret(node: &mut Node, state: HostState) {
 fn hold_reasons_for_joining_host() {
     type Change = fn(&mut Node);
     let listening = |missing: &[&str]| Some(HoldReason::Listening { missing: names(missing) });
-    let dead: Change = |n| n.peers.values_mut().for_each(|peer| peer.alive = false);
+    let dead: Change = |n| n.membership.peers.values_mut().for_each(|peer| peer.alive = false);
     // Columns: case name, listening time in milliseconds, a change to the host, and the expected hold reason.
     let cases: &[(&str, u64, Change, Option<HoldReason>)] = &[
         ("all have answered", 1000, |_| {}, None),
@@ -374,7 +386,7 @@ fn hold_reasons_for_joining_host() {
         ("its name was taken less often", 1000, |n| set_name_conflict(n, 8, 869), None),
         ("who took its name has gone", 1000, |n| set_name_conflict(n, 9, 870), None),
         ("it has no link", 1000, |n| n.link_up = false, Some(HoldReason::NoLink)),
-        ("it is deaf", 1000, |n| n.isolated = true, Some(HoldReason::Isolated)),
+        ("it is deaf", 1000, |n| n.isolation.isolated = true, Some(HoldReason::Isolated)),
         (
             "another definition",
             1000,
@@ -397,8 +409,8 @@ fn hold_reasons_for_joining_host() {
             "all have another secret",
             1740,
             |n| {
-                n.peers.clear();
-                n.handle_unauthenticated(NOW, "a".into());
+                n.membership.peers.clear();
+                n.secrets.record_unauthenticated(NOW, "a".into());
             },
             Some(HoldReason::Secret { hosts: names(&["a"]) }),
         ),
@@ -406,8 +418,8 @@ fn hold_reasons_for_joining_host() {
             "one has another secret",
             1740,
             |n| {
-                n.peers.remove("a");
-                n.handle_unauthenticated(NOW, "a".into());
+                n.membership.peers.remove("a");
+                n.secrets.record_unauthenticated(NOW, "a".into());
             },
             None,
         ),
@@ -436,7 +448,7 @@ fn hold_reasons_for_joining_host() {
             "a minority",
             1740,
             |n| {
-                n.peers.clear();
+                n.membership.peers.clear();
                 n.partition = Partition::Majority;
             },
             Some(HoldReason::Minority { missing: names(&["a", "c"]) }),
@@ -445,7 +457,7 @@ fn hold_reasons_for_joining_host() {
             "a majority",
             1740,
             |n| {
-                n.peers.remove("a");
+                n.membership.peers.remove("a");
                 n.partition = Partition::Majority;
             },
             None,
@@ -454,7 +466,7 @@ fn hold_reasons_for_joining_host() {
             "a majority only with another definition",
             1740,
             |n| {
-                n.peers.remove("a");
+                n.membership.peers.remove("a");
                 n.partition = Partition::Majority;
                 (report(n, "c").config, report(n, "c").state) = (ConfigId([1; 16]), HostState::Joining);
             },
@@ -466,7 +478,7 @@ fn hold_reasons_for_joining_host() {
             1740,
             |n| {
                 n.handle_other_version(NOW, "a".into(), stamp(1, 1), ServingRole::None, false);
-                n.candidate_since = Some(NOW - ms(869));
+                n.joining.candidate_since = Some(NOW - ms(869));
             },
             listening(&[]),
         ),
@@ -475,7 +487,7 @@ fn hold_reasons_for_joining_host() {
             1740,
             |n| {
                 n.handle_other_version(NOW, "a".into(), stamp(1, 1), ServingRole::None, false);
-                n.candidate_since = Some(NOW - ms(870));
+                n.joining.candidate_since = Some(NOW - ms(870));
             },
             None,
         ),

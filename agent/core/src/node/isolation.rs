@@ -1,0 +1,79 @@
+//! Detects that this host receives nothing, in which case it must not take the silence of its peers for their failure.
+
+use core::mem::take;
+use core::time::Duration;
+
+use serde::Serialize;
+
+use super::membership::Peer;
+use super::{Broken, Event, Node, Phase, Recipients};
+use crate::time::Time;
+
+/// Whether frames from other machines reach this host.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct Isolation {
+    /// When the service interface last received a frame from another host. This is advanced by any time spent stalled.
+    pub last_frame: Time,
+    /// Whether no frame has been received in this incarnation.
+    pub isolated: bool,
+}
+
+impl Node {
+    /// Records that the service interface has received frames from other machines. A joining host starts listening on
+    /// the first such frame.
+    pub(super) fn handle_frame(&mut self, now: Time) {
+        self.isolation.last_frame = now;
+        if self.is_held_down(now) {
+            return;
+        }
+        if take(&mut self.isolation.isolated)
+            && let Phase::Joining { since } = &mut self.phase
+        {
+            *since = now;
+            // Earlier reports do not count, because the listening period is only starting now.
+            self.membership.peers.values_mut().for_each(|peer| peer.unheard = true);
+            self.outbox.queue_broadcast();
+        }
+    }
+
+    /// Ends the incarnation if this host receives nothing although it considers several peers alive.
+    ///
+    /// If one peer goes silent, it is more likely that the peer has failed than that we are isolated. If all peers go
+    /// silent at once, or other machines do not reply either, then this host is isolated.
+    pub(super) fn restart_if_isolated(&mut self, now: Time) -> bool {
+        let hears_nothing = || {
+            let long = |p: &&Peer| p.alive && now >= p.back + self.timing.silence_timeout();
+            let silent = now.since(self.isolation.last_frame);
+            silent >= self.timing.silence_timeout()
+                && self.membership.peers.values().filter(long).count() >= 2
+                || silent >= self.isolation_timeout() && self.serves_alone() && self.cluster.hosts.len() > 1
+        };
+        let isolated = !self.is_rule_disabled(Broken::ServeWhileIsolated)
+            && !self.isolation.isolated
+            && (self.hold_down.is_unreachable() || hears_nothing());
+        if !isolated {
+            return false;
+        }
+        // Report this before the kernel has released its slices, so that no host has to expect a takeover from us.
+        self.isolation.isolated = true;
+        if !self.serves() {
+            self.record_connectivity_failure(now);
+            self.outbox.queue_broadcast();
+            return false;
+        }
+        self.publish(Recipients::All);
+        self.emit(if self.hold_down.is_unreachable() { Event::Unreachable } else { Event::Isolated });
+        self.record_connectivity_failure(now);
+        self.rejoin(now);
+        true
+    }
+
+    /// Returns how long a host that serves alone may receive no frames at all before it stops serving, since its peer
+    /// may be running and waiting to take over.
+    ///
+    /// The timeout is long because the network may simply be idle, in which case the first client has to wait while
+    /// this host rejoins.
+    pub fn isolation_timeout(&self) -> Duration {
+        (self.timing.expiry() * 12).max(Duration::from_secs(10))
+    }
+}
