@@ -258,8 +258,15 @@ impl Node {
                 others.moving.union(&held.shared)
             };
             if !self.is_rule_disabled(Broken::ResetsAll) {
-                next.shared = next.accepted.intersection(&shared);
-                next.successor = self.successor_slices(service, &next.shared.difference(&next.taking));
+                // Until our kernel stops relaying a slice, the relay target can accept connections that it has not
+                // reported yet, even if we consider it down.
+                let relayed = match self.is_rule_disabled(Broken::ResetsTakenBack) {
+                    true => SliceSet::new(),
+                    false => held.all_relaying(),
+                };
+                next.shared = next.accepted.intersection(&shared.union(&relayed));
+                let known = next.shared.difference(&next.taking).difference(&relayed);
+                next.successor = self.successor_slices(service, &known);
                 next.listed = self.lists_for(service, &next.successor);
             }
             let lived_here = held.accepted.union(&held.connection_only_slices());

@@ -66,6 +66,8 @@ rules! {
     "relays" => IgnoreRelays,
     /// Connections that belong to other hosts are reset.
     "silence" => ResetsAll,
+    /// A host that takes back a slice that it is still relaying resets unknown connections at once.
+    "taken-back" => ResetsTakenBack,
     /// The new owner of a failed host's slice resets unknown connections without waiting for the other hosts'
     /// connection lists.
     "lists" => NoLists,

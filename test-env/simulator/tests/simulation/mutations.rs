@@ -3,7 +3,7 @@
 
 use onemac_core::node::{Mutation, Partition, RULES};
 use onemac_sim::config::Config;
-use onemac_sim::fault::{Fault, PlannedFault, plan};
+use onemac_sim::fault::{Fault, Incarnation, PlannedFault, plan};
 use onemac_sim::run::run;
 use onemac_sim::scenarios::{at, config, two_sides, violations};
 use onemac_sim::shorten::shorten;
@@ -39,8 +39,22 @@ fn scenario(rule: &str) -> Option<(Vec<PlannedFault>, Config)> {
         "deaf-unawaited" => {
             Some((vec![at(4000, Fault::CannotReceive { host: 1, ms: 4000 })], config(4, Partition::Serve)))
         }
+        "taken-back" => Some(restart_during_relay()),
         _ => None,
     }
+}
+
+/// ns0 restarts without a checkpoint while ns1 relays slices to it. ns1 takes them back, but its kernel is slow and
+/// keeps relaying new connections to the new incarnation.
+fn restart_during_relay() -> (Vec<PlannedFault>, Config) {
+    let plan = vec![
+        at(1480, Fault::Pause { host: 0, ms: 2726, kernel_continues: true }),
+        at(3177, Fault::NoCheckpoint { host: 0, ms: 1418, removed: true }),
+        at(3463, Fault::Kernel { host: 1, slow_ms: 80, refuses: 100 }),
+        at(4258, Fault::Kill { host: 0 }),
+        at(4562, Fault::Start { host: 0, incarnation: Incarnation::Same }),
+    ];
+    (plan, Config::from_seed(81_001_673, Some(2), None))
 }
 
 /// Returns whether any run violates an invariant when this rule is disabled.

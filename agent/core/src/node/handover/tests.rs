@@ -50,6 +50,7 @@ fn slice_state_transitions() {
         ("b", "", "", Own),
         ("b", "", "a claims", Incoming),
         ("b", "", "a has connections", Shared),
+        ("b", "sends to a", "a is dead", Shared),
         ("b", "", "a sends to b", Taking),
         ("b", "", "a sends to c", Incoming),
         ("b", "disagrees", "", Foreign),
