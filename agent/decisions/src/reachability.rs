@@ -233,7 +233,9 @@ impl Reachability {
         let neighbour = self.current_neighbour();
         let witnesses = self.targets.iter().map(|(address, target)| {
             let is_router = self.routers.contains(address);
-            let was_dependable = target.was_dependable_at(onset, is_router);
+            // A peer's calibration may have used up the router's replies before ours could find the limit.
+            let may_be_limited = is_router && peers.reports_rate_limit && !target.has_passed_calibration();
+            let was_dependable = target.was_dependable_at(onset, is_router) && !may_be_limited;
             let rank = (was_dependable, is_router || Some(*address) == neighbour, target.last_reply);
             (
                 rank,

@@ -58,7 +58,9 @@ impl Agent {
             UnresponsivePeers { is_serving: self.state().is_serving(), ..UnresponsivePeers::default() };
         for (host, heard) in self.unresponsive_peers(now) {
             peers.recent += usize::from(now.since(heard) < recently);
-            if !self.extras_of(host).self_check_failed {
+            let extras = self.extras_of(host);
+            peers.reports_rate_limit |= extras.router_is_rate_limited.v4 || extras.router_is_rate_limited.v6;
+            if !extras.self_check_failed {
                 peers.last_heard = peers.last_heard.max(Some(heard));
             }
         }

@@ -18,6 +18,8 @@ pub struct UnresponsivePeers {
     pub recent: usize,
     /// When this host last heard from one of these peers whose own self-check has not failed.
     pub last_heard: Option<Time>,
+    /// Whether one of these peers has reported a rate-limited router.
+    pub reports_rate_limit: bool,
     /// Whether this host is serving.
     pub is_serving: bool,
 }

@@ -115,6 +115,11 @@ impl Target {
         self.rate_limited_since.is_some()
     }
 
+    /// Whether it has replied to all calibration bursts.
+    pub fn has_passed_calibration(&self) -> bool {
+        self.regular_replies > 0 && self.calibrations == 0 && !self.is_rate_limited()
+    }
+
     /// Whether it is neither failing nor lossy.
     pub fn is_reliable(&self) -> bool {
         self.failing_since.is_none() && !self.is_lossy

@@ -48,7 +48,12 @@ impl Host {
 
     /// Simulates a peer that was just heard from but does not acknowledge this host.
     fn hear_peer(&mut self) {
-        self.peers = Some(UnresponsivePeers { recent: 1, last_heard: Some(self.now()), is_serving: true });
+        self.peers = Some(UnresponsivePeers {
+            recent: 1,
+            last_heard: Some(self.now()),
+            is_serving: true,
+            reports_rate_limit: false,
+        });
     }
 
     fn verdict(&self) -> Option<bool> {
@@ -100,6 +105,16 @@ fn self_check_is_inconclusive_if_router_rate_limits_bursts() {
 }
 
 #[test]
+fn rate_limit_found_by_a_peer_counts_until_own_calibration_has_passed() {
+    for (mut host, verdict) in [(Host::new(), None), (Host::healthy(), Some(false))] {
+        host.hear_peer();
+        host.peers.iter_mut().for_each(|peers| peers.reports_rate_limit = true);
+        host.run(200, |_| false);
+        assert_eq!(host.verdict(), verdict);
+    }
+}
+
+#[test]
 fn failed_host_serves_again_when_the_router_returns() {
     let mut host = Host::healthy();
     host.lose_both();
@@ -139,7 +154,7 @@ fn failed_host_serves_when_its_peer_has_failed_too() {
     let mut host = Host::healthy();
     host.lose_both();
     host.reachability.observe(Traffic::Routed);
-    host.peers = Some(UnresponsivePeers { recent: 1, last_heard: None, is_serving: false });
+    host.peers = Some(UnresponsivePeers { recent: 1, ..UnresponsivePeers::default() });
     host.run(10, |_| false);
     assert_eq!((host.verdict(), host.reachability.has_failed()), (Some(true), true));
 }
