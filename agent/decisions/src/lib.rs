@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 pub mod agent;
+pub mod auth;
 pub mod commands;
 pub mod configs;
 pub mod core_config;
@@ -18,3 +19,4 @@ pub mod message;
 pub mod operator;
 pub mod reachability;
 pub mod refusal;
+pub mod unhealthy;

@@ -6,11 +6,12 @@
 //! written on its own line. That line is kept after the old secret is removed, because hosts with different seeds would
 //! map clients to different slices.
 
-use std::fmt;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::Path;
+
+pub use onemac_decisions::auth::{Key, SecretId};
 
 use crate::util::error::Result;
 use crate::util::random;
@@ -22,10 +23,6 @@ const DROP: &str = "onemac keygen --drop";
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; 32]);
 
-/// Public identifier that operators and agents use to distinguish secrets.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SecretId(pub [u8; 4]);
-
 /// Contents of the secret file: one or two secrets. This host uses the first one with every host that accepts it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secrets {
@@ -33,15 +30,6 @@ pub struct Secrets {
     second: Option<Secret>,
     /// Key whose leading bytes are the seed of the client hash.
     hash_key: [u8; 32],
-}
-
-/// A message authentication key and the ID of the secret it was derived from.
-#[derive(Clone)]
-pub struct Key {
-    /// ID of the secret.
-    pub id: SecretId,
-    /// Key for gossip datagrams. The key for frames is derived from it.
-    pub gossip: [u8; 32],
 }
 
 impl Secret {
@@ -234,18 +222,6 @@ impl Secrets {
         // already in place.
         let _ = path.parent().map(|directory| File::open(directory)?.sync_all());
         Ok(())
-    }
-}
-
-impl fmt::Display for SecretId {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&hex(&self.0))
-    }
-}
-
-impl fmt::Debug for SecretId {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, out)
     }
 }
 

@@ -6,7 +6,6 @@
 //! agent and carries, for example, an operator's command or a list of connections.
 
 pub mod anti_entropy;
-pub mod auth;
 pub mod beacon;
 #[cfg(test)]
 mod compat_tests;
@@ -15,4 +14,5 @@ pub mod probe;
 pub mod sealed;
 pub mod socket;
 
+pub use onemac_decisions::auth;
 use onemac_decisions::frames::{Mac, is_authentic, mac};

@@ -14,7 +14,6 @@
 
 pub mod codes;
 pub mod event;
-mod health;
 mod hold;
 mod local;
 pub mod reference;
@@ -23,9 +22,10 @@ mod text;
 
 use onemac_core::node::HoldReason;
 
+pub use onemac_decisions::unhealthy::Unhealthy;
+
 pub use self::codes::Code;
 use self::codes::{cluster, config, network, service};
-pub use self::health::Unhealthy;
 pub use self::hold::HoldContext;
 pub use self::local::LocalFault;
 pub use self::rotation::RotationStage;

@@ -6,8 +6,9 @@
 
 use std::fmt;
 
-use onemac_decisions::health::{AWAITING_PREEMPT_DELAY, HELD_DOWN, NOT_YET_CHECKED};
+use crate::health::{AWAITING_PREEMPT_DELAY, HELD_DOWN, NOT_YET_CHECKED};
 
+/// Why a service or a real server gets no clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unhealthy<'a> {
     /// The health check has no result yet.
@@ -21,12 +22,23 @@ pub enum Unhealthy<'a> {
 }
 
 impl<'a> Unhealthy<'a> {
+    /// Decodes a reason from a message or from JSON.
     pub fn decode(reason: &'a str) -> Self {
         match reason {
             NOT_YET_CHECKED => Self::Pending,
             AWAITING_PREEMPT_DELAY => Self::PreemptDelay,
             HELD_DOWN => Self::Flapping,
             error => Self::Failed(error),
+        }
+    }
+
+    /// Returns the string that represents this reason in messages between hosts and in JSON.
+    pub fn encode(self) -> &'a str {
+        match self {
+            Self::Pending => NOT_YET_CHECKED,
+            Self::PreemptDelay => AWAITING_PREEMPT_DELAY,
+            Self::Flapping => HELD_DOWN,
+            Self::Failed(error) => error,
         }
     }
 
