@@ -15,12 +15,11 @@ use onemac_ipvs::{Change, ForeignServices, Ipvs, difference};
 use onemac_rules::sysctl::{Sysctl, forwarding};
 use parking_lot::Mutex;
 
-use super::neighbours;
 use super::synchronisation::Synchronisation;
 use super::timeouts::ManagedTimeouts;
 use super::virtual_services::VirtualService;
 use crate::control::messages::Traffic;
-use crate::kernel::sysctl;
+use crate::kernel::{route_lookup, sysctl};
 use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::service as codes;
 use crate::observe::warnings::Warnings;
@@ -202,7 +201,7 @@ impl DesiredState {
         let translated = services.iter().flat_map(|service| &service.entry.destinations);
         let translated = translated.filter(|server| server.method == Method::Masquerade);
         let devices =
-            neighbours::egress_interfaces(translated.map(|server| server.address).collect()).await?;
+            route_lookup::egress_interfaces(translated.map(|server| server.address).collect()).await?;
         Ok(DesiredState { services, devices, general })
     }
 }

@@ -9,7 +9,6 @@ use futures_util::TryStreamExt;
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
 };
-use netlink_packet_route::route::RouteAttribute;
 use nix::net::if_::if_nametoindex;
 use onemac_config::{ClusterConfig, Method};
 use onemac_core::time::Time;
@@ -19,6 +18,7 @@ use rtnetlink::Handle;
 use super::forwards::Neighbours;
 use super::pool;
 use crate::kernel::addresses;
+use crate::kernel::route_lookup::{Route, lookup_route};
 use crate::kernel::rtnl::{self, attribute};
 use crate::util::error::Result;
 
@@ -97,7 +97,7 @@ impl ServerReachability {
 }
 
 impl NeighbourMonitor {
-    /// Must be called from the runtime that will call [`refresh`](Self::look).
+    /// Must be called from the runtime that will call [`refresh`](Self::refresh).
     pub fn open(known: Neighbours) -> Result<Self> {
         let reachability = ServerReachability {
             responding: known.keys().copied().collect(),
@@ -214,19 +214,6 @@ fn trigger_resolution(server: IpAddr) {
     }
 }
 
-/// The route that a packet for an address takes out of this host.
-struct Route {
-    device: u32,
-    by_gateway: bool,
-}
-
-async fn lookup_route(handle: &Handle, to: IpAddr) -> Option<Route> {
-    let found =
-        std::pin::pin!(handle.route().get(rtnl::route_to(to).ok()?).execute()).try_next().await.ok()??;
-    let device = *attribute!(found.attributes, RouteAttribute::Oif)?;
-    Some(Route { device, by_gateway: rtnl::has_gateway(&found.attributes) })
-}
-
 /// Rejects servers with method `direct` that are not on the service network. This runs before any kernel state is
 /// created. Returns the MAC addresses that the kernel already knows for the valid servers.
 pub async fn validate_direct_servers(config: &ClusterConfig, device: &str) -> Result<Neighbours> {
@@ -263,24 +250,6 @@ pub async fn validate_direct_servers(config: &ClusterConfig, device: &str) -> Re
         _ => None,
     };
     Ok(table(&handle).await?.into_iter().filter_map(mac).collect())
-}
-
-/// Returns the interfaces through which servers with method `nat` are reached.
-pub async fn egress_interfaces(servers: BTreeSet<IpAddr>) -> Result<BTreeSet<String>> {
-    if servers.is_empty() {
-        return Ok(BTreeSet::new());
-    }
-    let handle = rtnl::connect()?;
-    let mut devices = BTreeSet::new();
-    for server in servers {
-        if let Some(Route { device, .. }) = lookup_route(&handle, server).await
-            && let Ok(name) = nix::net::if_::if_indextoname(device)
-        {
-            devices.insert(name.to_string_lossy().into_owned());
-        }
-    }
-    devices.remove("lo");
-    Ok(devices)
 }
 
 /// Returns the addresses of all servers that use this forwarding method, including sorry servers.

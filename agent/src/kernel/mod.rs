@@ -29,6 +29,7 @@ pub mod packet_filter;
 mod packet_path;
 pub mod return_path;
 mod reverse_path;
+pub mod route_lookup;
 mod routes;
 pub mod rtnl;
 pub mod sysctl;

@@ -28,7 +28,6 @@ use super::sysctl_cache::SysctlCache;
 use super::{Kernel, not_routed, sysctl};
 use crate::config::instance::names;
 use crate::control::messages::Problem;
-use crate::director::neighbours;
 use crate::observe::events::{Kind, NewEvent};
 use crate::util::error::Result;
 
@@ -613,7 +612,7 @@ async fn forwarding(wanted: &DesiredState) -> Result<Vec<Sysctl>> {
     }
     let has = |v4: bool| servers.iter().any(|server| server.is_ipv4() == v4);
     let (has_v4, has_v6) = (has(true), has(false));
-    let mut devices = neighbours::egress_interfaces(servers).await?;
+    let mut devices = super::route_lookup::egress_interfaces(servers).await?;
     devices.insert(wanted.interface.clone());
     Ok(onemac_rules::sysctl::forwarding(devices.iter().map(String::as_str), has_v4, has_v6))
 }

@@ -1,0 +1,42 @@
+//! Looks up the routes that the kernel would use to reach other machines.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use futures_util::TryStreamExt;
+use netlink_packet_route::route::RouteAttribute;
+use rtnetlink::Handle;
+
+use super::rtnl::{self, attribute};
+use crate::util::error::Result;
+
+/// The route that a packet for an address takes out of this host.
+pub struct Route {
+    pub device: u32,
+    pub by_gateway: bool,
+}
+
+pub async fn lookup_route(handle: &Handle, to: IpAddr) -> Option<Route> {
+    let found =
+        std::pin::pin!(handle.route().get(rtnl::route_to(to).ok()?).execute()).try_next().await.ok()??;
+    let device = *attribute!(found.attributes, RouteAttribute::Oif)?;
+    Some(Route { device, by_gateway: rtnl::has_gateway(&found.attributes) })
+}
+
+/// Returns the interfaces through which these servers are reached.
+pub async fn egress_interfaces(servers: BTreeSet<IpAddr>) -> Result<BTreeSet<String>> {
+    if servers.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let handle = rtnl::connect()?;
+    let mut devices = BTreeSet::new();
+    for server in servers {
+        if let Some(Route { device, .. }) = lookup_route(&handle, server).await
+            && let Ok(name) = nix::net::if_::if_indextoname(device)
+        {
+            devices.insert(name.to_string_lossy().into_owned());
+        }
+    }
+    devices.remove("lo");
+    Ok(devices)
+}
