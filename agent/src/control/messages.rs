@@ -16,8 +16,11 @@ use onemac_core::report::PROTOCOL_VERSION;
 use serde::{Deserialize, Serialize};
 
 pub use onemac_decisions::commands::AdminCommand;
-pub use onemac_decisions::health::{HELD_DOWN, NOT_YET_CHECKED};
+#[cfg(test)]
+pub use onemac_decisions::health::NOT_YET_CHECKED;
 pub use onemac_decisions::message::VERSION;
+pub use onemac_director::command::BackendCommand;
+pub use onemac_director::status::{Backend, Traffic};
 
 /// Returns the text that `onemac --version` prints after the binary name.
 ///
@@ -338,95 +341,6 @@ pub struct Service {
     pub per_second: Traffic,
 }
 
-/// A real server.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Backend {
-    /// IP address, or `local` for the director itself.
-    pub address: String,
-    /// Service port on the server, or `None` if the service covers all ports.
-    pub port: Option<u16>,
-    /// Relative share of new clients. At 0, the server gets no new clients but keeps its connections.
-    pub weight: u16,
-    /// Whether the server may receive clients. Always true if it has no health check.
-    pub healthy: bool,
-    /// Reason why the server is unhealthy.
-    pub why: Option<String>,
-    /// Number of TCP connections through this host, or `None` until they have been counted.
-    pub connections: Option<u32>,
-    /// Percentage of its weight that the server requests, if its health check uses `feedback`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub wants_percent: Option<u8>,
-    /// Traffic to and from the server through this host.
-    #[serde(default, skip_serializing_if = "Traffic::is_empty")]
-    pub traffic: Traffic,
-    /// Recent per-second rates of that traffic.
-    #[serde(default, skip_serializing_if = "Traffic::is_empty")]
-    pub per_second: Traffic,
-    /// The server's connections and traffic, summed over all hosts.
-    #[serde(default)]
-    pub cluster: ClusterShare,
-}
-
-/// Connections and traffic of a real server, summed over all hosts in the cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterShare {
-    /// Number of TCP connections, or `None` until they have been counted.
-    pub connections: Option<u32>,
-    /// Traffic to and from the server.
-    #[serde(default, skip_serializing_if = "Traffic::is_empty")]
-    pub traffic: Traffic,
-    /// Recent per-second rates of that traffic.
-    #[serde(default, skip_serializing_if = "Traffic::is_empty")]
-    pub per_second: Traffic,
-}
-
-/// Traffic through a director. A field is `None` if the engine does not count it or it has not been read yet.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Traffic {
-    /// Number of new connections.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub connections: Option<u64>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub packets_in: Option<u64>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bytes_in: Option<u64>,
-    /// Number of reply packets, if replies pass through the director.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub packets_out: Option<u64>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bytes_out: Option<u64>,
-}
-
-impl Traffic {
-    /// Returns whether all fields are `None`.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        *self == Traffic::default()
-    }
-
-    /// Adds two sets of counters. A counter that is present in only one of them is kept.
-    #[must_use]
-    pub fn plus(self, other: Traffic) -> Traffic {
-        self.zip(other, |a, b| a.into_iter().chain(b).reduce(u64::saturating_add))
-    }
-
-    /// Applies `combine` to each counter present in `self` and its counterpart in `other`. Counters missing from
-    /// `other` are treated as 0.
-    pub fn combine_with(self, other: Traffic, combine: impl Fn(u64, u64) -> u64) -> Traffic {
-        self.zip(other, |a, b| a.map(|a| combine(a, b.unwrap_or(0))))
-    }
-
-    fn zip(self, other: Traffic, one: impl Fn(Option<u64>, Option<u64>) -> Option<u64>) -> Traffic {
-        Traffic {
-            connections: one(self.connections, other.connections),
-            packets_in: one(self.packets_in, other.packets_in),
-            bytes_in: one(self.bytes_in, other.bytes_in),
-            packets_out: one(self.packets_out, other.packets_out),
-            bytes_out: one(self.bytes_out, other.bytes_out),
-        }
-    }
-}
-
 /// An operator's request to change a real server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendRequest {
@@ -435,18 +349,6 @@ pub struct BackendRequest {
     /// Address, address with port, or `local`.
     pub server: String,
     pub command: BackendCommand,
-}
-
-/// The change to apply to a real server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum BackendCommand {
-    Weight(u16),
-    Drain,
-    Add(u16),
-    Remove,
-    /// Undoes the runtime changes to all servers of a service. The request does not name a server.
-    Reset,
 }
 
 /// Formats a slice count, such as "3 slices".

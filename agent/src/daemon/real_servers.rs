@@ -8,6 +8,8 @@ use std::time::Duration;
 use onemac_config::{Method, ServerAddress};
 use onemac_core::time::Time;
 use onemac_decisions::core_config::check_service;
+use onemac_director::pinned::PinnedConnections;
+use onemac_director::shares::{self, PeerShares, Share};
 use onemac_rules::Forward;
 use tokio::sync::mpsc::{Receiver, UnboundedSender};
 
@@ -18,10 +20,8 @@ use crate::director::command::BackendCommand;
 use crate::director::engine;
 use crate::director::forwards::Hosts;
 use crate::director::ipvs::Table;
-use crate::director::pinned::PinnedConnections;
 use crate::director::saved::SavedState;
-use crate::director::shares::{self, PeerShares, Share};
-use crate::director::updates::{Instruction, Servers, Update};
+use crate::director::updates::{Instruction, Servers, Update, health_event};
 use crate::director::worker;
 use crate::gossip::peer_message::PeerMessage;
 use crate::kernel::Kernel;
@@ -132,7 +132,7 @@ impl RealServers {
     ) -> Result<Vec<(String, Option<String>)>> {
         let news =
             news.ok_or_else(|| Failure::failed("the real server monitoring thread exited unexpectedly"))?;
-        news.health_changes.into_iter().for_each(|change| events.emit(change.into_event()));
+        news.health_changes.into_iter().for_each(|change| events.emit(health_event(change)));
         self.reported = news.servers;
         self.outbox.extend(news.pinned.into_iter().map(PeerMessage::PinnedConnections));
         if clock::now() >= self.shared + shares::INTERVAL {
@@ -221,8 +221,8 @@ impl RealServers {
     }
 
     /// Records another director's pinned connections, whose servers cannot be derived from the slots.
-    pub fn record_pinned(&self, astray: PinnedConnections) {
-        self.instruct(Instruction::Pinned(astray));
+    pub fn record_pinned(&self, report: PinnedConnections) {
+        self.instruct(Instruction::Pinned(report));
     }
 
     /// Takes the queued messages, to be sent to the directors whose protocol version supports them.

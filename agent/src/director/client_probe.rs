@@ -4,59 +4,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use onemac_config::{Backends, Check, ClusterConfig, Method, Protocol, ServerAddress, Service};
-use onemac_core::health::Rules;
+use onemac_config::{Backends, ClusterConfig, Method, ServerAddress, Service};
+pub use onemac_director::client_probe::INTERVAL;
+use onemac_director::client_probe::is_probed;
 use onemac_rules::MacAddr;
 
 use super::forwards::Hosts;
 use super::handshake::{self, Probe, ProbePath};
 use super::pool::{Key, Server, health_check_for};
 
-/// Interval between probes, and minimum time to wait for replies.
-pub const INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time to wait for replies.
 const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum time to wait for replies, regardless of the health check's timeout, so that one server that is down does not
 /// delay probing the others.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3);
-/// Number of failures before a server is unhealthy, and of successes before it is healthy again, for services without a
-/// health check.
-const FALL: u8 = 3;
-const RISE: u8 = 2;
 
 /// Test client addresses for servers that see real client addresses. They are reserved addresses that are only used as
 /// a source and are not assigned to any machine (RFC 7600, RFC 6666).
 const CLIENT4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 const CLIENT6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 8);
-
-/// Returns whether a service's servers get client probes. They do if the service uses TCP, unless replies are
-/// guaranteed to return to the director anyway.
-pub fn is_probed(service: &Service, backends: &Backends) -> bool {
-    let tcp = !service.ports.is_empty() && service.protocols.contains(&Protocol::Tcp);
-    tcp && !(backends.method == Method::Nat && backends.snat)
-}
-
-/// Returns the thresholds for deciding that a server is not responding to clients.
-pub fn rules(check: Option<&Check>) -> Rules {
-    let (fall, rise) = check.map_or((FALL, RISE), |check| (check.fall, check.rise));
-    Rules { interval: INTERVAL, fall, rise }
-}
-
-/// Returns the reason to display for a server that does not respond.
-pub fn failure_reason(method: Method) -> &'static str {
-    match method {
-        Method::Direct => {
-            "the server does not accept connections to the VIP; add the VIP to its loopback interface (see `onemac realserver`)"
-        }
-        Method::Tunnel => {
-            "the server does not accept tunnelled connections to the VIP; it needs a tunnel interface and the VIP (see \
-             `onemac realserver`)"
-        }
-        Method::Nat => {
-            "the server's replies do not return through this director; set its default gateway to the configured \
-             `gateway` or to this host, or set `snat: true`"
-        }
-    }
-}
 
 /// Returns the test client addresses. No machine has them, so servers' replies to them are consumed by this host.
 pub fn clients(config: &ClusterConfig) -> BTreeSet<IpAddr> {

@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use onemac_config::{Method, ServerAddress, Service};
+use onemac_director::pinned::Entry;
 use onemac_rules::netlink::{Connection, Error, FailedServer};
 use onemac_rules::{Forward, ForwardedConnection, Protocol};
 
 use super::forwards;
 use super::ipvs::ServerUsage;
-use super::pinned::{Slots, as_connection};
+use super::pinned::{Slots, client_entry, connection_entry};
 use super::pool::{self, Key, Server};
 use crate::control::messages::Traffic;
 
@@ -24,7 +25,7 @@ pub struct ConnectionCounts {
     /// Utilisation of the kernel's connection maps, as a percentage.
     pub full_percent: u64,
     /// Connections and clients that other directors would forward to a different server, by service.
-    pub pinned: Vec<(String, ForwardedConnection)>,
+    pub pinned: Vec<(String, Entry)>,
 }
 
 /// Returns the traffic that nftables has forwarded to each server.
@@ -80,7 +81,7 @@ pub fn count(
                 || service.backends.as_ref().is_some_and(|backends| backends.gateway.is_some());
             let moves = finds_back && server.address != ServerAddress::Local;
             if moves && slots.misdirects_connection(service, &kept) {
-                pinned.push((service.name.clone(), kept));
+                pinned.push((service.name.clone(), connection_entry(&kept)));
             }
         }
     };
@@ -115,7 +116,7 @@ pub fn count(
         if let Some(forward) = forward.filter(|forward| forward.persistence.is_some()) {
             let clients = rules.persistent_clients(forward)?.into_iter();
             let clients = clients.filter(|client| slots.misdirects_client(service, client));
-            pinned.extend(clients.map(|client| (service.name.clone(), as_connection(&client))));
+            pinned.extend(clients.map(|client| (service.name.clone(), client_entry(&client))));
         }
     }
     Ok(ConnectionCounts { live: connections, full_percent, pinned, ..ConnectionCounts::default() })

@@ -1,46 +1,24 @@
 //! The nft engine, which converts a service and its real servers into forwarding rules.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use onemac_config::{
-    Backends, ClusterConfig, Engine, Flag, Host, Method, Netmask, Scheduler, ServerAddress, Service,
+    Backends, ClusterConfig, Engine, Flag, Method, Netmask, Scheduler, ServerAddress, Service,
 };
 use onemac_core::delivery::IpVersion;
+pub use onemac_director::hosts::Hosts;
+use onemac_director::slots::{self, name};
 use onemac_rules::{
     Affinity, FORWARD_SLOTS, Forward, Forwarding, MacAddr, Persistence, RealServer, ServerLocation,
 };
 
-use super::maglev;
 use super::pool::{self, Server, Target};
+
+const _: () = assert!(FORWARD_SLOTS == slots::SLOTS);
 
 /// Known link-layer addresses of real servers.
 pub type Neighbours = BTreeMap<IpAddr, MacAddr>;
-
-/// Addresses of the cluster hosts, which may also be used as real servers.
-#[derive(Clone, Debug, Default)]
-pub struct Hosts {
-    /// This host's own address.
-    pub(super) own: Option<IpAddr>,
-    all: BTreeSet<IpAddr>,
-}
-
-impl Hosts {
-    pub fn new(config: &ClusterConfig, this: &Host) -> Self {
-        let all = config.hosts.iter().map(|host| host.gossip.ip()).collect();
-        Hosts { own: Some(this.gossip.ip()), all }
-    }
-
-    /// Returns whether the address belongs to this host.
-    pub fn is_local(&self, address: IpAddr) -> bool {
-        self.own == Some(address)
-    }
-
-    /// Returns whether the address belongs to another cluster host.
-    pub fn is_peer(&self, address: IpAddr) -> bool {
-        self.all.contains(&address) && !self.is_local(address)
-    }
-}
 
 /// Returns whether cluster hosts act as each other's real servers, listed by their own addresses with method `direct`.
 pub fn hosts_are_real_servers(config: &ClusterConfig) -> bool {
@@ -108,26 +86,7 @@ pub fn forward(
             ServerLocation::Address { address, port: target.port, masquerade: backends.snat }
         }
     };
-    // Do not send clients to a server whose address cannot be resolved, unless there is no other server.
-    let reachable = |target: &Target| place(target) != ServerLocation::Unknown;
-    let slots = |version| {
-        let some_reachable = targets.iter().any(|t| *t.weight.get(version) > 0 && reachable(t));
-        let weight = |target: &Target| match *target.weight.get(version) {
-            _ if some_reachable && !reachable(target) => 0,
-            weight if backends.scheduler == Scheduler::Rr => weight.min(1),
-            weight => weight,
-        };
-        let now: Vec<(String, u16)> = targets.iter().map(|t| (name(t), weight(t))).collect();
-        let serves = |t: &Target| pool::serves(backends.method, t.address, version);
-        let usual = |target: &Target| match weight(target) {
-            0 if !serves(target) => 0,
-            0 if backends.scheduler == Scheduler::Rr => target.usual_weight.min(1),
-            0 => target.usual_weight,
-            weight => weight,
-        };
-        let usual: Vec<(String, u16)> = targets.iter().map(|t| (name(t), usual(t))).collect();
-        maglev::slots_with_failover(&usual, &now, FORWARD_SLOTS)
-    };
+    let slots = |version| slots::assign(backends, targets, version, |t| place(t) != ServerLocation::Unknown);
     let server = |target: &Target| {
         let name = name(target);
         RealServer { id: server_id(target.address, target.port), at: place(target), name }
@@ -200,18 +159,6 @@ fn server_affinity(backends: &Backends) -> Affinity {
         (Some(_), _, _) => Affinity::Client,
         (None, _, Scheduler::Mh | Scheduler::Sh) if !with_port => Affinity::Client,
         (None, ..) => Affinity::ClientPort,
-    }
-}
-
-/// Returns a server name that contains only letters, digits, dots and underscores.
-fn name(target: &Target) -> String {
-    let address = match target.address {
-        ServerAddress::Local => "local".to_owned(),
-        ServerAddress::Ip(address) => address.to_string().replace(':', "."),
-    };
-    match target.port {
-        Some(port) => format!("{address}_{port}"),
-        None => address,
     }
 }
 

@@ -1,41 +1,12 @@
-//! Tracks pinned connections and persistent clients, whose real server differs from the one that their slot maps to.
-//! This happens if they started before the servers or weights changed, or if the mapping will change once all servers
-//! are healthy. They are reported to the other directors, so that a director that takes over their slices forwards them
-//! to the correct server.
+//! Finds the [pinned connections](onemac_director::pinned) among those in the kernel, by repeating the kernel's hash.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use onemac_config::Service;
-use onemac_core::time::Time;
+use onemac_director::pinned::{Endpoint, Entry, PinnedConnections};
 use onemac_rules::{FORWARD_SLOTS, Forward, ForwardedConnection, PersistentClient};
-use serde::{Deserialize, Serialize};
-
-/// Maximum number of connections per message. An IPv4 connection takes about 20 bytes.
-const MAX_PER_MESSAGE: usize = 500;
-/// Maximum number of connections to report. A director only has more than this if its set of servers is unstable.
-const MAX: usize = 50_000;
-/// Interval between repeated reports of a connection. The first two reports are sent without delay, in case a datagram
-/// is lost.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-const IMMEDIATE_REPORTS: u8 = 2;
-
-/// An address and a port.
-type Endpoint = (IpAddr, u16);
-
-/// The pinned connections of one service, as reported by one director to the others.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PinnedConnections {
-    pub service: String,
-    /// Entries of client endpoint, VIP endpoint and server ID. An entry with client port 0 represents a persistent
-    /// client.
-    pub connections: Vec<(Endpoint, Endpoint, u32)>,
-}
-
-/// How many times each connection has been reported, and when it was last reported.
-#[derive(Debug, Default)]
-pub struct ReportSchedule(BTreeMap<(String, ForwardedConnection), (u8, Time)>);
 
 /// The slot tables that map new clients to servers, by service.
 pub struct Slots<'a> {
@@ -82,51 +53,30 @@ impl Slots<'_> {
     }
 }
 
-/// Represents a persistent client as a connection.
-pub fn as_connection(kept: &PersistentClient) -> ForwardedConnection {
+/// Returns the report entry for a connection.
+pub fn connection_entry(kept: &ForwardedConnection) -> Entry {
+    (kept.client, kept.at, kept.server)
+}
+
+/// Returns the report entry for a persistent client.
+pub fn client_entry(kept: &PersistentClient) -> Entry {
     let none: IpAddr =
         if kept.client.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    ForwardedConnection { client: (kept.client, 0), at: (none, 0), server: kept.server }
+    ((kept.client, 0), (none, 0), kept.server)
 }
 
-impl ReportSchedule {
-    /// Returns the reports that are now due, given all connections that the slots map to a different server.
-    pub fn messages(&mut self, now: Time, all: Vec<(String, ForwardedConnection)>) -> Vec<PinnedConnections> {
-        let before = std::mem::take(&mut self.0);
-        let mut due: BTreeMap<String, Vec<_>> = BTreeMap::new();
-        for key in all.into_iter().take(MAX) {
-            let (times, last) = before.get(&key).copied().unwrap_or_default();
-            let is_due = times < IMMEDIATE_REPORTS || now.since(last) >= REPEAT_INTERVAL;
-            if is_due {
-                let kept = key.1;
-                due.entry(key.0.clone()).or_default().push((kept.client, kept.at, kept.server));
-            }
-            self.0.insert(key, if is_due { (times.saturating_add(1), now) } else { (times, last) });
-        }
-        let of_service = |(service, connections): (String, Vec<_>)| {
-            let message =
-                |chunk: &[_]| PinnedConnections { service: service.clone(), connections: chunk.to_vec() };
-            connections.chunks(MAX_PER_MESSAGE).map(message).collect::<Vec<_>>()
-        };
-        due.into_iter().flat_map(of_service).collect()
-    }
-}
-
-impl PinnedConnections {
-    /// Splits the entries into connections and persistent clients. The clients stay with their servers for
-    /// `persistence`.
-    pub fn split_entries(
-        &self,
-        persistence: Option<Duration>,
-    ) -> (Vec<ForwardedConnection>, Vec<PersistentClient>) {
-        let all =
-            self.connections.iter().map(|&(client, at, server)| ForwardedConnection { client, at, server });
-        let (clients, connections): (Vec<_>, Vec<_>) = all.partition(|kept| kept.client.1 == 0);
-        let client = |kept: ForwardedConnection| {
-            Some(PersistentClient { client: kept.client.0, server: kept.server, left: persistence? })
-        };
-        (connections, clients.into_iter().filter_map(client).collect())
-    }
+/// Splits a report into connections and persistent clients. The clients stay with their servers for `persistence`.
+pub fn split_entries(
+    report: &PinnedConnections,
+    persistence: Option<Duration>,
+) -> (Vec<ForwardedConnection>, Vec<PersistentClient>) {
+    let all =
+        report.connections.iter().map(|&(client, at, server)| ForwardedConnection { client, at, server });
+    let (clients, connections): (Vec<_>, Vec<_>) = all.partition(|kept| kept.client.1 == 0);
+    let client = |kept: ForwardedConnection| {
+        Some(PersistentClient { client: kept.client.0, server: kept.server, left: persistence? })
+    };
+    (connections, clients.into_iter().filter_map(client).collect())
 }
 
 #[cfg(test)]
@@ -177,25 +127,13 @@ mod tests {
     }
 
     #[test]
-    fn reports_twice_then_periodically() {
-        let (mut told, start) = (ReportSchedule::default(), Time::default() + Duration::from_secs(100));
-        let mut at = |seconds, ports: &[u16]| -> usize {
-            let all = ports.iter().map(|port| ("web".to_owned(), connection(*port, 1))).collect();
-            let messages = told.messages(start + Duration::from_secs(seconds), all);
-            messages.iter().map(|message| message.connections.len()).sum()
-        };
-        assert_eq!([at(0, &[1]), at(2, &[1, 2]), at(4, &[1, 2]), at(6, &[1, 2])], [1, 2, 1, 0]);
-        assert_eq!([at(62, &[1, 2]), at(64, &[1, 2])], [1, 1]);
-    }
-
-    #[test]
     fn clients_and_connections_round_trip() {
         let client =
             PersistentClient { client: [198, 51, 100, 7].into(), server: 5, left: Duration::from_secs(9) };
-        let all = [connection(4000, 1), as_connection(&client)].map(|kept| ("web".to_owned(), kept));
-        let messages = ReportSchedule::default().messages(Time::default() + REPEAT_INTERVAL, all.into());
-        let (connections, clients) = messages[0].split_entries(Some(Duration::from_secs(9)));
+        let connections = vec![connection_entry(&connection(4000, 1)), client_entry(&client)];
+        let report = PinnedConnections { service: "web".into(), connections };
+        let (connections, clients) = split_entries(&report, Some(Duration::from_secs(9)));
         assert_eq!((connections, clients), (vec![connection(4000, 1)], vec![client]));
-        assert!(messages[0].split_entries(None).1.is_empty());
+        assert!(split_entries(&report, None).1.is_empty());
     }
 }

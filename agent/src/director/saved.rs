@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use onemac_config::ClusterConfig;
+use onemac_director::selector::PreviousRun;
 use onemac_rules::Forward;
 use serde::{Deserialize, Serialize};
 
@@ -66,6 +67,11 @@ impl SavedState {
                 path.display()
             );
         }
+    }
+
+    pub fn previous_run(&self) -> PreviousRun {
+        let SavedState { changes, unhealthy, former, continued, .. } = self.clone();
+        PreviousRun { changes, unhealthy, former, continued }
     }
 
     pub fn neighbours(&self) -> Neighbours {

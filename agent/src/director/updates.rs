@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use onemac_config::ClusterConfig;
+use onemac_director::pinned::PinnedConnections;
+pub use onemac_director::status::{HealthChange, Servers};
 
 use super::changes::Changes;
 use super::forwards::Hosts;
-use super::pinned::PinnedConnections;
-use super::pool::{self, Server};
-use crate::control::messages::{Backend, Traffic};
 use crate::observe::conditions::Unhealthy;
 use crate::observe::events::{self, Kind, Level};
 
@@ -36,55 +35,22 @@ pub struct Update {
     pub pinned: Vec<PinnedConnections>,
 }
 
-/// Real servers of one service that became healthy or unhealthy at the same time.
-pub struct HealthChange {
-    pub service: String,
-    pub unhealthy: bool,
-    /// The servers, each with the reason if it is unhealthy.
-    pub servers: Vec<(String, Option<String>)>,
-}
-
-impl HealthChange {
-    /// Converts this change into an operator event.
-    pub fn into_event(self) -> events::NewEvent {
-        let HealthChange { service, unhealthy, servers } = self;
-        let (which, are) = if servers.len() == 1 { ("real server", "is") } else { ("real servers", "are") };
-        let with_reason = |(server, why): &(String, Option<String>)| match why {
-            Some(why) => format!("{server} ({})", Unhealthy::decode(why)),
-            None => server.clone(),
-        };
-        let text = format!(
-            "{which} of service {service} {are} {}: {}",
-            if unhealthy { "unhealthy" } else { "healthy again" },
-            servers.iter().map(with_reason).collect::<Vec<_>>().join(", ")
-        );
-        match unhealthy {
-            true => events::NewEvent::warning(Kind::ServerUnhealthy, text),
-            false => events::NewEvent::new(Kind::ServerHealthy, Level::Info, text),
-        }
-        .service(service)
-        .servers(servers.into_iter().map(|(server, _)| server).collect())
+/// Converts a change into an operator event.
+pub fn health_event(HealthChange { service, unhealthy, servers }: HealthChange) -> events::NewEvent {
+    let (which, are) = if servers.len() == 1 { ("real server", "is") } else { ("real servers", "are") };
+    let with_reason = |(server, why): &(String, Option<String>)| match why {
+        Some(why) => format!("{server} ({})", Unhealthy::decode(why)),
+        None => server.clone(),
+    };
+    let text = format!(
+        "{which} of service {service} {are} {}: {}",
+        if unhealthy { "unhealthy" } else { "healthy again" },
+        servers.iter().map(with_reason).collect::<Vec<_>>().join(", ")
+    );
+    match unhealthy {
+        true => events::NewEvent::warning(Kind::ServerUnhealthy, text),
+        false => events::NewEvent::new(Kind::ServerHealthy, Level::Info, text),
     }
-}
-
-/// The real servers of a service.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Servers {
-    pub listed: Vec<Backend>,
-    /// Descriptions of the runtime changes that override the configuration.
-    pub deviations: Vec<String>,
-    /// Description of the servers that get new clients while too few are healthy.
-    pub last_resort: Option<String>,
-    /// Traffic to and from all of the servers, as totals and as recent per-second rates.
-    pub traffic: Traffic,
-    pub per_second: Traffic,
-}
-
-impl Servers {
-    /// Returns whether a server's health check is known to be failing on this host. `usual` is the service's port.
-    pub fn is_unhealthy(&self, server: &Server, usual: Option<u16>) -> bool {
-        let (address, port) = (pool::format_server(server.address, None), server.port.or(usual));
-        let mut known = self.listed.iter().filter(|b| b.address == address && b.port == port);
-        known.any(|b| b.why.as_deref().is_some_and(|why| Unhealthy::decode(why).is_fault()))
-    }
+    .service(service)
+    .servers(servers.into_iter().map(|(server, _)| server).collect())
 }

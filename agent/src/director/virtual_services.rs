@@ -105,10 +105,15 @@ pub fn commands(wanted: &[VirtualService]) -> Vec<String> {
 /// Returns the virtual services for a service with these servers, if it is forwarded by IPVS. `vips` holds all of the
 /// cluster's VIPs.
 pub fn for_service(vips: &[IpAddr], service: &Service, servers: &[Server]) -> Vec<VirtualService> {
+    let targets = service.backends.as_ref().map(|backends| pool::targets(backends, servers));
+    for_targets(vips, service, &targets.unwrap_or_default())
+}
+
+/// Like [`for_service`], but for servers whose shares have already been computed.
+pub fn for_targets(vips: &[IpAddr], service: &Service, targets: &[Target]) -> Vec<VirtualService> {
     let by_ipvs = service.backends.as_ref().filter(|backends| backends.effective_engine() == Engine::Ipvs);
     let Some(backends) = by_ipvs else { return Vec::new() };
     let vips = if service.vips.is_empty() { vips } else { &service.vips };
-    let targets = pool::targets(backends, servers);
     let those = |key: Key, is_it: fn(&&Target) -> bool| {
         targets
             .iter()
@@ -118,7 +123,7 @@ pub fn for_service(vips: &[IpAddr], service: &Service, servers: &[Server]) -> Ve
     };
     let make = |key: Key| VirtualService {
         service: service.name.clone(),
-        entry: entry(key, backends, &targets),
+        entry: entry(key, backends, targets),
         flags: backends.flags.clone(),
         marked: if backends.fwmark.is_some() { marked(vips, service, key.is_ipv6()) } else { Vec::new() },
         keeping: those(key, |target| target.keeps_clients),

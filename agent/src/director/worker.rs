@@ -7,24 +7,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::mem::take;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use onemac_checks::{Outcome, Runner};
 use onemac_config::{ClusterConfig, Service};
 use onemac_core::time::Time;
+use onemac_director::pinned::{PinnedConnections, ReportSchedule};
+use onemac_director::selector::{Machines, Selection, Selector};
 use onemac_rules::{Forward, MacAddr};
 use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel};
 
 use super::connections::ConnectionCounts;
 use super::ipvs::{self, Table};
 use super::neighbours::{NeighbourMonitor, WatchedServers};
-use super::pinned::{PinnedConnections, ReportSchedule, Slots};
+use super::pinned::{self, Slots};
 use super::pool::{self, Key, health_check_for};
 use super::saved::SavedState;
-use super::selector::{Selection, Selector};
 use super::updates::{HealthChange, Instruction, Update};
-use super::{changes, client_probe, connections, forwards};
+use super::virtual_services::{self, VirtualService};
+use super::{changes, checks, client_probe, connections, forwards};
 use crate::config::setup;
 use crate::util::clock;
 use crate::util::error::Result;
@@ -51,11 +54,16 @@ const UPDATES: usize = 64;
 struct Worker {
     run_dir: PathBuf,
     interface: String,
+    vips: Vec<IpAddr>,
+    /// Base directory for relative paths in health checks.
+    base: PathBuf,
     /// The MAC address of the servers' gateway.
     gateway: Option<MacAddr>,
     selector: Selector,
     /// Result of the last evaluation.
     selection: Selection,
+    /// The IPVS entries for that result.
+    virtual_services: Vec<VirtualService>,
     /// Health changes that have not been reported yet.
     health_changes: Vec<HealthChange>,
     watch: NeighbourMonitor,
@@ -97,9 +105,12 @@ pub fn start(
     let worker = Worker {
         run_dir,
         interface: String::new(),
+        vips: Vec::new(),
+        base: PathBuf::new(),
         gateway: None,
-        selector: Selector::new(&saved, clock::now()),
+        selector: Selector::new(saved.previous_run(), clock::now()),
         selection: Selection::default(),
+        virtual_services: Vec::new(),
         health_changes: Vec::new(),
         watch,
         runner,
@@ -161,7 +172,7 @@ impl Worker {
                             tokio::time::sleep(rest).await;
                         }
                         let others = std::iter::from_fn(|| outcomes.try_recv().ok());
-                        [outcome].into_iter().chain(others).for_each(|outcome| self.selector.record_check(outcome));
+                        [outcome].into_iter().chain(others).for_each(|outcome| checks::record(&mut self.selector, outcome));
                     }
                     None => return tracing::error!("the health check thread exited; real servers are no longer being checked"),
                 },
@@ -232,18 +243,28 @@ impl Worker {
     /// Evaluates the servers and updates the rules. Returns whether a server has become unhealthy or any slots have
     /// changed.
     fn decide(&mut self, now: Time) -> bool {
-        let judged = self.selector.evaluate(&self.watch.reachability, now);
+        let reachability = &self.watch.reachability;
+        let machines = Machines { responding: &reachability.responding, silent: &reachability.silent };
+        let selection = self.selector.evaluate(machines, now);
+        let Selector { services, hosts, .. } = &self.selector;
+        let targets = || services.iter().filter_map(|it| Some((it, selection.targets.get(&it.name)?)));
+        let forwards: Vec<Forward> = targets()
+            .filter_map(|(service, targets)| forwards::forward(service, targets, hosts, &reachability.known))
+            .collect();
+        self.virtual_services = targets()
+            .flat_map(|(service, targets)| virtual_services::for_targets(&self.vips, service, targets))
+            .collect();
         let mut is_urgent =
-            judged.unhealthy_servers.difference(&self.selection.unhealthy_servers).next().is_some();
-        self.selection = judged;
+            selection.unhealthy_servers.difference(&self.selection.unhealthy_servers).next().is_some();
+        self.selection = selection;
         self.health_changes.append(&mut self.selection.health_changes);
         self.slots_changed.retain(|_, at| now.since(*at) < MAX_CONNECTION_AGE);
-        if self.selection.forwards != self.forwarded {
-            (self.update_rules)(self.selection.forwards.clone());
-            let changed = forwards::services_with_changed_slots(&self.forwarded, &self.selection.forwards);
+        if forwards != self.forwarded {
+            (self.update_rules)(forwards.clone());
+            let changed = forwards::services_with_changed_slots(&self.forwarded, &forwards);
             is_urgent |= !changed.is_empty();
             self.slots_changed.extend(changed.into_iter().map(|service| (service, now)));
-            self.forwarded = self.selection.forwards.clone();
+            self.forwarded = forwards;
         }
         let Selector { changes, former, services, .. } = &self.selector;
         let ill = self.selection.unhealthy_servers.clone();
@@ -258,10 +279,10 @@ impl Worker {
     /// Updates the desired IPVS state, looking up the interfaces that the virtual services need. Returns whether the
     /// services or settings have changed.
     async fn update_desired_ipvs(&mut self) -> bool {
-        if self.selection.virtual_services == self.wanted.services && self.general == self.wanted.general {
+        if self.virtual_services == self.wanted.services && self.general == self.wanted.general {
             return false;
         }
-        match ipvs::DesiredState::new(self.selection.virtual_services.clone(), self.general.clone()).await {
+        match ipvs::DesiredState::new(self.virtual_services.clone(), self.general.clone()).await {
             Ok(wanted) => self.wanted = wanted,
             Err(error) => tracing::warn!("{error}; the existing IPVS table stays in effect"),
         }
@@ -271,34 +292,34 @@ impl Worker {
     fn handle_instruction(&mut self, instruction: Instruction) {
         let now = clock::now();
         match instruction {
-            Instruction::Pinned(astray) => return self.import_pinned(astray),
+            Instruction::Pinned(report) => return self.import_pinned(report),
             Instruction::Reconfigure { config, hosts, base, device, seed } => {
                 self.gateway = setup::gateway(&config).map(|gateway| gateway.mac);
                 self.general = ipvs::GlobalSettings::from(&*config);
                 let ClusterConfig { services, vips, .. } = *config;
                 let services = services.into_iter().filter(|service| service.backends.is_some()).collect();
                 self.selector.reconfigure(services, now);
-                (self.selector.base, self.selector.vips, self.selector.hosts) = (base, vips, hosts);
+                (self.base, self.vips, self.selector.hosts) = (base, vips, hosts);
                 (self.interface, self.seed) = (device, seed);
             }
             Instruction::Changes(changes) => self.selector.changes = changes,
         }
-        self.runner.replace(self.selector.checks(now));
+        self.runner.replace(checks::jobs(&mut self.selector, &self.vips, &self.base, now));
     }
 
     /// Sends client probes to the servers from background threads.
     async fn send_client_probes(&self, done: UnboundedSender<Vec<(Key, bool)>>) {
         let (mut questions, mut answers) = (Vec::new(), Vec::new());
         let mut patience = Duration::ZERO;
-        let judge = &self.selector;
-        for service in &judge.services {
-            for server in judge.servers(service) {
+        let selector = &self.selector;
+        for service in &selector.services {
+            for server in selector.servers(service) {
                 let key = server.key(service);
                 let check = health_check_for(service, (server.address, server.port));
                 patience = patience.max(check.map_or(Duration::ZERO, |check| check.timeout));
                 let mac = pool::ip(server.address).and_then(|ip| self.watch.reachability.known.get(&ip));
-                let asked = judge.has_client_probe(&key);
-                match client_probe::build_probe(service, &judge.vips, &server, mac, &judge.hosts)
+                let asked = selector.has_client_probe(&key);
+                match client_probe::build_probe(service, &self.vips, &server, mac, &selector.hosts)
                     .filter(|_| asked)
                 {
                     Some(question) => questions.push(question),
@@ -324,12 +345,12 @@ impl Worker {
 
     /// Adds another director's pinned connections to the rules, because this director may take over their slices. Runs
     /// on another thread.
-    fn import_pinned(&self, astray: PinnedConnections) {
-        let service = self.selector.services.iter().find(|service| service.name == astray.service);
+    fn import_pinned(&self, report: PinnedConnections) {
+        let service = self.selector.services.iter().find(|service| service.name == report.service);
         let persistence = service.and_then(|service| service.backends.as_ref()?.persistence);
-        let forward = self.forwarded.iter().find(|forward| forward.service == astray.service);
+        let forward = self.forwarded.iter().find(|forward| forward.service == report.service);
         let Some(forward) = forward.cloned() else { return };
-        let (connections, clients) = astray.split_entries(persistence);
+        let (connections, clients) = pinned::split_entries(&report, persistence);
         tokio::task::spawn_blocking(move || {
             let keep = || {
                 let mut rules = crate::config::instance::open_netfilter()?;
@@ -344,11 +365,11 @@ impl Worker {
 
     /// Counts each server's connections on another thread. The result includes the start time and the CPU time used.
     fn count(&self, done: UnboundedSender<(ConnectionCounts, Time, Duration)>) {
-        let vips = self.selector.vips.clone();
+        let vips = self.vips.clone();
         let with_servers = |service: &Service| (service.clone(), self.selector.servers(service));
         let services: Vec<_> = self.selector.services.iter().map(with_servers).collect();
         let (ill, gone) = (self.selection.unhealthy_servers.clone(), self.selection.down.clone());
-        let (table, virtual_services) = (self.table.clone(), self.selection.virtual_services.clone());
+        let (table, virtual_services) = (self.table.clone(), self.virtual_services.clone());
         let (forwarded, seed) = (self.forwarded.clone(), self.seed);
         let changed = self.slots_changed.keys().cloned().collect::<BTreeSet<String>>();
         // Servers whose connections cannot be counted keep their previous counts.

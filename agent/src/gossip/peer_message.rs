@@ -5,13 +5,13 @@ use std::net::IpAddr;
 
 use onemac_core::report::{Claims, Stamp};
 use onemac_core::slices::SliceSet;
+use onemac_director::changes::Changes;
+use onemac_director::pinned::PinnedConnections;
+use onemac_director::shares::Share;
 use serde::{Deserialize, Serialize};
 
 use super::sealed::Sealed;
 use crate::control::messages::{AdminCommand, VERSION};
-use crate::director::changes::Changes;
-use crate::director::pinned::PinnedConnections;
-use crate::director::shares::Share;
 
 /// A list of the connections that are open on the sending host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,17 +7,20 @@ use std::collections::BTreeMap;
 use onemac_core::time::Time;
 
 use super::pool::Key;
-use crate::control::messages::Traffic;
+use crate::status::Traffic;
 
 /// Traffic of one server, or of all servers of a service.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Meter {
     /// Values of the kernel's counters at the last reading.
     last: Traffic,
+    /// Traffic since the agent started counting.
     pub total: Traffic,
+    /// Rates between the last two readings.
     pub per_second: Traffic,
 }
 
+/// The meters of all servers and services.
 #[derive(Debug, Default)]
 pub struct Meters {
     read: Option<Time>,
@@ -45,10 +48,12 @@ impl Meters {
         }
     }
 
+    /// Returns the meter of one server.
     pub fn for_server(&self, key: &Key) -> Meter {
         self.servers.get(key).copied().unwrap_or_default()
     }
 
+    /// Returns the sum over a service's servers, including removed ones.
     pub fn for_service(&self, service: &str) -> Meter {
         self.services.get(service).copied().unwrap_or_default()
     }

@@ -6,8 +6,7 @@ use std::time::Duration;
 use onemac_core::time::Time;
 use serde::{Deserialize, Serialize};
 
-use super::updates::Servers;
-use crate::control::messages::{Backend, ClusterShare, Traffic};
+use crate::status::{Backend, ClusterShare, Servers, Traffic};
 
 /// Interval at which each director reports its counts, and how long a report remains valid.
 pub const INTERVAL: Duration = Duration::from_secs(2);
@@ -61,6 +60,7 @@ type ShareKey = (String, String, String, Option<u16>);
 pub struct PeerShares(BTreeMap<ShareKey, (Time, Share)>);
 
 impl PeerShares {
+    /// Records a report from another director, and discards expired ones.
     pub fn record(&mut self, now: Time, from: &str, shares: Vec<Share>) {
         self.0.retain(|_, (at, _)| now.since(*at) < REPORT_TTL);
         for share in shares {

@@ -40,7 +40,7 @@ fn service_notes(config: &ClusterConfig, service: &Service) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::director::example::config;
+    use crate::example::config;
 
     #[test]
     fn notes_vips_without_real_servers() {

@@ -5,12 +5,12 @@ use std::time::Duration;
 use onemac_config::{Backends, Method, ServerAddress};
 use onemac_core::health::Health;
 use onemac_core::time::Time;
+use onemac_decisions::unhealthy::Unhealthy;
 
 use super::client_probe;
-use super::forwards::Hosts;
-use super::neighbours::ServerReachability;
+use super::hosts::Hosts;
 use super::pool::{SLOW_START_COMPLETE, Server};
-use crate::control::messages::{HELD_DOWN, NOT_YET_CHECKED};
+use super::selector::Machines;
 
 /// How long a server must be unhealthy before it is reported.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
@@ -53,30 +53,30 @@ impl ServerHealth {
         None
     }
 
+    /// Returns why the server gets no clients, or `None` if it is healthy.
     pub fn failure_reason(
         &self,
         server: &Server,
         backends: &Backends,
-        (hosts, heard): (&Hosts, &ServerReachability),
+        (hosts, heard): (&Hosts, Machines<'_>),
         now: Time,
-    ) -> Option<String> {
+    ) -> Option<Unhealthy<'_>> {
         if let ServerAddress::Ip(address) = server.address
             && backends.method == Method::Direct
             && !hosts.is_local(address)
             && !heard.responding.contains(&address)
         {
-            return Some("the server does not respond to ARP or NDP on this segment".into());
+            return Some(Unhealthy::Failed("the server does not respond to ARP or NDP on this segment"));
         }
         if let Some(health) = self.health.as_ref().filter(|health| !health.is_healthy()) {
-            let why = if health.is_held_down(now) {
-                HELD_DOWN
-            } else {
-                self.why.as_deref().unwrap_or(NOT_YET_CHECKED)
-            };
-            return Some(why.into());
+            return Some(match &self.why {
+                _ if health.is_held_down(now) => Unhealthy::Flapping,
+                Some(error) => Unhealthy::Failed(error),
+                None => Unhealthy::Pending,
+            });
         }
         let unanswered = self.client_probe.as_ref().filter(|health| !health.is_healthy());
-        unanswered.map(|_| client_probe::failure_reason(backends.method).into())
+        unanswered.map(|_| Unhealthy::Failed(client_probe::failure_reason(backends.method)))
     }
 }
 

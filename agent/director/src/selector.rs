@@ -1,30 +1,22 @@
-//! Decides which real servers get clients, based on their known state and the current time. This module performs no
-//! I/O.
+//! Decides which real servers get clients, based on their known state and the current time.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use onemac_checks::{Job, Outcome, Target};
-use onemac_config::{AllFailed, Check, Engine, Method, Protocol, ServerAddress, Service};
+use onemac_config::{AllFailed, Check, Method, ServerAddress, Service};
 use onemac_core::health::{Change, Health, Rules, State};
 use onemac_core::time::Time;
-use onemac_rules::Forward;
+use onemac_decisions::unhealthy::Unhealthy;
 
 use super::changes::{self, Changes};
 use super::client_probe;
-use super::forwards::{self, Hosts};
+use super::hosts::Hosts;
 use super::meters::{Meter, Meters};
-use super::neighbours::ServerReachability;
-use super::pool::{self, Key, Server, health_check_for};
-use super::saved::SavedState;
+use super::pool::{self, Key, Server, Target, health_check_for};
 use super::server_health::{ServerHealth, round_to_tens, slow_start_progress};
-use super::updates::{HealthChange, Servers};
-use super::virtual_services::{self, VirtualService};
-use crate::control::messages::{Backend, ClusterShare, NOT_YET_CHECKED};
-use crate::observe::conditions::Unhealthy;
+use super::status::{Backend, ClusterShare, HealthChange, Servers};
 
 /// Minimum time to keep a server that a reload has removed, so that its connections have been counted before it is
 /// forgotten.
@@ -33,11 +25,11 @@ const REMOVED_SERVER_GRACE: Duration = Duration::from_secs(60);
 /// This host's view of the real servers of all services.
 #[derive(Default)]
 pub struct Selector {
+    /// The services that have real servers.
     pub services: Vec<Service>,
-    pub vips: Vec<IpAddr>,
+    /// Addresses of the cluster hosts.
     pub hosts: Hosts,
-    /// Base directory for relative paths in health checks.
-    pub base: PathBuf,
+    /// Operators' runtime changes to the servers.
     pub changes: Changes,
     known: BTreeMap<Key, ServerHealth>,
     /// Servers that were unhealthy when the previous agent exited.
@@ -54,7 +46,30 @@ pub struct Selector {
     configured_at: Time,
     /// Number of live TCP connections per server.
     pub connections: BTreeMap<Key, u32>,
+    /// Traffic per server.
     pub meters: Meters,
+}
+
+/// What the previous agent on this host knew when it exited.
+#[derive(Clone, Debug, Default)]
+pub struct PreviousRun {
+    /// Runtime changes to the servers.
+    pub changes: Changes,
+    /// Servers that were unhealthy.
+    pub unhealthy: BTreeSet<Key>,
+    /// Servers that a reload had removed while they still had connections.
+    pub former: BTreeSet<Key>,
+    /// Whether this agent resumes that agent's incarnation, so that all other servers are assumed to be healthy.
+    pub continued: bool,
+}
+
+/// Which of the servers' machines respond to ARP or NDP.
+#[derive(Clone, Copy, Debug)]
+pub struct Machines<'a> {
+    /// Machines on the service network that respond.
+    pub responding: &'a BTreeSet<IpAddr>,
+    /// Machines on any segment that have stopped responding.
+    pub silent: &'a BTreeSet<IpAddr>,
 }
 
 /// The result of evaluating all servers.
@@ -70,18 +85,18 @@ pub struct Selection {
     pub down: BTreeSet<Key>,
     /// Health changes to report to operators.
     pub health_changes: Vec<HealthChange>,
-    pub forwards: Vec<Forward>,
-    pub virtual_services: Vec<VirtualService>,
+    /// Each server's share of new clients, by service.
+    pub targets: BTreeMap<String, Vec<Target>>,
 }
 
 impl Selector {
     /// Creates the state from what the previous agent saved.
-    pub fn new(saved: &SavedState, now: Time) -> Self {
+    pub fn new(previous: PreviousRun, now: Time) -> Self {
         Selector {
-            changes: saved.changes.clone(),
-            previously_unhealthy: saved.unhealthy.clone(),
-            continued: saved.continued,
-            former: saved.former.clone(),
+            changes: previous.changes,
+            previously_unhealthy: previous.unhealthy,
+            continued: previous.continued,
+            former: previous.former,
             configured_at: now,
             ..Selector::default()
         }
@@ -97,6 +112,7 @@ impl Selector {
         }
     }
 
+    /// Returns the servers of a service, including removed ones that may still have connections.
     pub fn servers(&self, service: &Service) -> Vec<Server> {
         self.changes.servers_and_former(service, &self.former)
     }
@@ -109,8 +125,8 @@ impl Selector {
         }
     }
 
-    /// Updates the health state to match the current set of servers, and returns their check jobs.
-    pub fn checks(&mut self, now: Time) -> Vec<Job> {
+    /// Updates the health state to match the current set of servers, and returns the health checks to run.
+    pub fn checks(&mut self, now: Time) -> Vec<(&Service, Server, &Check)> {
         let mut before = std::mem::take(&mut self.known);
         let mut jobs = Vec::new();
         for service in &self.services {
@@ -128,7 +144,7 @@ impl Selector {
                         None => Health::new(rules, now),
                     }
                 });
-                jobs.extend(check.map(|check| self.job(service, server, check)));
+                jobs.extend(check.map(|check| (service, server.clone(), check)));
                 let known = known.unwrap_or_default();
                 let rules = client_probe::rules(check);
                 let remote = server.address != ServerAddress::Local;
@@ -150,32 +166,16 @@ impl Selector {
         jobs
     }
 
-    fn job(&self, service: &Service, server: &Server, check: &Check) -> Job {
-        let vips = if service.vips.is_empty() { &self.vips } else { &service.vips };
-        let by_ipvs = service.backends.as_ref().is_some_and(|b| b.effective_engine() == Engine::Ipvs);
-        let target = Target {
-            addresses: match server.address {
-                ServerAddress::Ip(address) => vec![address],
-                // IPVS would forward a connection to the VIP to an arbitrary server, so use this host's own address.
-                ServerAddress::Local if by_ipvs => self.hosts.own.into_iter().collect(),
-                ServerAddress::Local => vips.clone(),
-            },
-            remote: server.address != ServerAddress::Local,
-            port: check.port.or(server.port).or(service.probe_port(None)).unwrap_or(0),
-            protocols: match &service.protocols[..] {
-                [] => vec![Protocol::Tcp, Protocol::Udp],
-                some => some.to_vec(),
-            },
-            timeout: check.timeout,
-            base: self.base.clone(),
-        };
-        Job { service: format!("{} {}", service.name, server.text()), check: check.clone(), target }
-    }
-
-    /// Records a health check result.
-    pub fn record_check(&mut self, Outcome { service, mut result, at, percentage }: Outcome) {
-        let Some((service, server)) = service.split_once(' ') else { return };
-        let of_service = self.services.iter().find(|known| known.name == service);
+    /// Records the result of a health check that finished at `at`. `percentage` is the load feedback in the response.
+    pub fn record_check(
+        &mut self,
+        key: &Key,
+        mut result: Result<(), String>,
+        percentage: Option<u8>,
+        at: Time,
+    ) {
+        let (service, server) = key;
+        let of_service = self.services.iter().find(|known| known.name == *service);
         let check = of_service.and_then(|service| health_check_for(service, changes::parse(server)?));
         let feedback = check.is_some_and(|check| check.feedback);
         if feedback && result.is_ok() && percentage.is_none() {
@@ -183,7 +183,7 @@ impl Selector {
                 Err("the response does not begin with a percentage from 0 to 100, which `feedback` requires"
                     .into());
         }
-        let Some(known) = self.known.get_mut(&(service.to_owned(), server.to_owned())) else { return };
+        let Some(known) = self.known.get_mut(key) else { return };
         let Some(health) = &mut known.health else { return };
         // The first result is the initial state and does not count as a recovery.
         let began = health.state() == State::Unknown;
@@ -231,7 +231,7 @@ impl Selector {
     }
 
     /// Evaluates all servers. `heard` holds the neighbour state of their machines.
-    pub fn evaluate(&mut self, heard: &ServerReachability, now: Time) -> Selection {
+    pub fn evaluate(&mut self, heard: Machines<'_>, now: Time) -> Selection {
         self.forget_former(now);
         for known in self.known.values_mut() {
             // The hold-down period of a flapping server has just ended.
@@ -249,12 +249,14 @@ impl Selector {
             for server in &mut servers {
                 let key = server.key(&service);
                 let Some(known) = self.known.get_mut(&key) else { continue };
-                let why = known.failure_reason(server, backends, (&self.hosts, heard), now);
+                let reason = known.failure_reason(server, backends, (&self.hosts, heard), now);
+                let is_fault = reason.is_some_and(Unhealthy::is_fault);
+                let why = reason.map(|reason| reason.encode().to_owned());
                 server.healthy = why.is_none();
                 server.slow_start_progress =
                     slow_start_progress(known.recovered_at, backends.slow_start, now);
                 server.feedback_percent = known.feedback_percent.unwrap_or(100);
-                let unhealthy = why.as_deref().filter(|why| Unhealthy::decode(why).is_fault());
+                let unhealthy = why.as_deref().filter(|_| is_fault);
                 // Do not report a server with weight 0 as unhealthy, and do not report it as recovered just because its
                 // weight is 0.
                 let is_told = server.weight > 0 || unhealthy.is_none();
@@ -308,7 +310,7 @@ impl Selector {
                 .map(|all| if is_silent { "no server (`all_failed: silent`)".into() } else { all });
             let answering = format!("{healthy} of {} real servers are healthy", listed.len());
             let why = match &last_resort {
-                _ if begins => NOT_YET_CHECKED.to_owned(),
+                _ if begins => Unhealthy::Pending.encode().to_owned(),
                 None => answering,
                 Some(who) => format!("{answering}; new connections go to {who}"),
             };
@@ -323,8 +325,7 @@ impl Selector {
             let deviations = self.changes.deviations(&service);
             let told = Servers { listed, deviations, last_resort, traffic: total, per_second };
             all.servers.insert(service.name.clone(), told);
-            all.forwards.extend(forwards::forward(&service, &targets, &self.hosts, &heard.known));
-            all.virtual_services.extend(virtual_services::for_service(&self.vips, &service, &servers));
+            all.targets.insert(service.name.clone(), targets);
         }
         all
     }
@@ -346,42 +347,46 @@ fn with_effective_quorum<'a>(service: &'a Service, lacking: &BTreeSet<String>) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::director::example;
+    use crate::example;
 
     fn evaluate(backends: &str) -> Selector {
-        let mut judge = Selector::default();
-        judge.reconfigure(
+        let mut selector = Selector::default();
+        selector.reconfigure(
             vec![example::web(&format!("method: nat, snat: true, {backends}"))],
             Time::default(),
         );
-        judge
+        selector
     }
 
     #[test]
     fn per_server_check_overrides_shared_check() {
         let servers = "[{ address: 10.0.0.1, check: { type: udp } }, { address: 10.0.0.2 }]";
-        let jobs = evaluate(&format!("check: {{ type: tcp }}, servers: {servers}")).checks(Time::default());
-        let kinds: Vec<String> = jobs.iter().map(|job| format!("{:?}", job.check.kind)).collect();
+        let mut selector = evaluate(&format!("check: {{ type: tcp }}, servers: {servers}"));
+        let jobs = selector.checks(Time::default());
+        let kinds: Vec<String> = jobs.iter().map(|(_, _, check)| format!("{:?}", check.kind)).collect();
         assert!(kinds[0].starts_with("Udp") && kinds[1] == "Tcp", "{kinds:?}");
     }
 
     #[test]
     fn sorry_server_follows_quorum_with_hysteresis() {
-        let mut judge = evaluate(
+        let mut selector = evaluate(
             "check: { type: tcp, fall: 1, rise: 1 }, quorum: { weight: 3, hysteresis: 1 }, sorry: { address: 10.0.0.9 }, \
              servers: [{ address: 10.0.0.1, weight: 2 }, { address: 10.0.0.2 }, { address: 10.0.0.3 }]",
         );
         let mut now = Time::default() + Duration::from_secs(100);
-        judge.checks(now);
+        selector.checks(now);
         let mut is_sorry = |well: [bool; 3]| {
             // Advance the clock far enough that no server counts as flapping.
             now = now + Duration::from_secs(3600);
             for (last, well) in (1..).zip(well) {
-                let service = format!("web 10.0.0.{last}");
+                let key = ("web".to_owned(), format!("10.0.0.{last}"));
                 let result = if well { Ok(()) } else { Err("no".into()) };
-                judge.record_check(Outcome { service, result, at: now, percentage: None });
+                selector.record_check(&key, result, None, now);
             }
-            judge.evaluate(&ServerReachability::default(), now).servers["web"].last_resort.is_some()
+            let none = &BTreeSet::new();
+            selector.evaluate(Machines { responding: none, silent: none }, now).servers["web"]
+                .last_resort
+                .is_some()
         };
         assert!(!is_sorry([true; 3]));
         assert!(!is_sorry([true, false, false]), "2 is within the tolerance");

@@ -14,13 +14,16 @@ pub type Key = (String, String);
 /// A real server's configuration and current state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
+    /// The server's address.
     pub address: ServerAddress,
     /// The server's port, if it differs from the service's.
     pub port: Option<u16>,
     /// Relative weight, from the configuration or set by an operator. A server with weight 0 is drained and keeps its
     /// existing connections.
     pub weight: u16,
+    /// Number of connections at which IPVS stops sending new ones, or 0 for no limit.
     pub u_threshold: u32,
+    /// Number of connections below which IPVS sends new ones again.
     pub l_threshold: u32,
     /// Result of the health check. Always true if there is no check.
     pub healthy: bool,
@@ -58,6 +61,7 @@ impl Server {
         format_server(self.address, self.port)
     }
 
+    /// Returns the key that identifies this server across services.
     pub fn key(&self, service: &Service) -> Key {
         (service.name.clone(), self.text())
     }
@@ -94,13 +98,17 @@ pub fn format_server(address: ServerAddress, port: Option<u16>) -> String {
 /// A server and its current share of new clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
+    /// The server's address.
     pub address: ServerAddress,
+    /// The server's port, if it differs from the service's.
     pub port: Option<u16>,
     /// Weight for each IP version. At 0, the server gets no new clients but keeps its existing connections.
     pub weight: PerVersion<u16>,
     /// The weight that the server returns to once it is healthy again.
     pub usual_weight: u16,
+    /// Number of connections at which IPVS stops sending new ones, or 0 for no limit.
     pub u_threshold: u32,
+    /// Number of connections below which IPVS sends new ones again.
     pub l_threshold: u32,
     /// Whether clients bound to this server by `persistence` stay on it. This is true for a drained server.
     pub keeps_clients: bool,
@@ -241,7 +249,7 @@ fn effective_weight(server: &Server) -> u16 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::director::example;
+    use crate::example;
 
     fn backends(more: &str) -> Backends {
         let servers = "[{ address: 192.0.2.21, weight: 10 }, { address: 192.0.2.22, weight: 20 }]";

@@ -2,12 +2,28 @@
 
 use onemac_config::{Backends, Method, Quorum, ServerAddress, Service};
 use onemac_core::delivery::IpVersion;
+use onemac_decisions::refusal::Refusal;
+use serde::{Deserialize, Serialize};
 
 use super::changes::{Change, Changes, parse};
 use super::pool::{self, Server};
-use super::updates::Servers;
-pub use crate::control::messages::BackendCommand;
-use crate::util::error::{Failure, Result};
+use super::status::Servers;
+
+/// The change to apply to a real server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum BackendCommand {
+    /// Sets the server's weight.
+    Weight(u16),
+    /// Sets the weight to 0.
+    Drain,
+    /// Adds a server with this weight.
+    Add(u16),
+    /// Removes the server, which keeps its existing connections.
+    Remove,
+    /// Undoes the runtime changes to all servers of a service. The request does not name a server.
+    Reset,
+}
 
 impl Changes {
     /// Applies an operator command on this host. Returns a message describing what was done, or the reason for
@@ -19,16 +35,20 @@ impl Changes {
         told: &Servers,
         server: &str,
         command: BackendCommand,
-    ) -> Result<String> {
+    ) -> Result<String, Refusal> {
         let name = &service.name;
         let Some(backends) = &service.backends else {
-            return Err(usage!("service {name} has no real servers; the cluster hosts serve it directly"));
+            return Err(Refusal::Usage(format!(
+                "service {name} has no real servers; the cluster hosts serve it directly"
+            )));
         };
         if command == BackendCommand::Reset {
             return Ok(self.reset(me, service));
         }
         let (address, port) = parse(server).ok_or_else(|| {
-            usage!("`{server}` is not a valid server; specify an address, an address with a port, or `local`")
+            Refusal::Usage(format!(
+                "`{server}` is not a valid server; specify an address, an address with a port, or `local`"
+            ))
         })?;
         let mut servers = self.servers(service);
         let usual = service.ports.first().map(|range| range.first);
@@ -49,16 +69,19 @@ impl Changes {
                 .filter(|s| !s.removed)
                 .map(|s| pool::format_server(s.address, s.port))
                 .collect();
-            usage!("service {name} has no real server {server}; its servers are {}", names.join(", "))
+            Refusal::Usage(format!(
+                "service {name} has no real server {server}; its servers are {}",
+                names.join(", ")
+            ))
         };
         let (to, said) = match command {
             BackendCommand::Add(_) if known.is_some() => {
-                return Err(usage!(
+                return Err(Refusal::Usage(format!(
                     "{server} is already a real server of {name}; use `onemac backend weight` to change its weight"
-                ));
+                )));
             }
             BackendCommand::Add(weight) => {
-                ensure_addable(backends, address, port).map_err(Failure::usage)?;
+                ensure_addable(backends, address, port).map_err(Refusal::Usage)?;
                 (Change::Weight(weight), format!("added {server} to {name} with weight {weight}"))
             }
             BackendCommand::Weight(0) | BackendCommand::Drain => {
@@ -94,17 +117,22 @@ impl Changes {
 }
 
 /// Rejects draining or removing a server unless another server, other than the sorry server, can take its clients.
-fn ensure_removable(service: &str, backends: &Backends, servers: &[Server], gone: &Server) -> Result<()> {
+fn ensure_removable(
+    service: &str,
+    backends: &Backends,
+    servers: &[Server],
+    gone: &Server,
+) -> Result<(), Refusal> {
     let others = || servers.iter().filter(|s| *s != gone && !s.removed && s.weight > 0);
     let server = gone.text();
     // An IPv4 client cannot be forwarded to an IPv6-only server, except through a tunnel.
     let of = |version| move |s: &&Server| pool::serves(backends.method, s.address, version);
     let served = || IpVersion::BOTH.into_iter().filter(|version| of(*version)(&gone));
     if !served().any(|version| others().any(|s| of(version)(&s))) {
-        return Err(failed!(
+        return Err(Refusal::Failed(format!(
             "{server} is the last server of {service} that accepts new connections; add another server or give one a \
              non-zero weight first"
-        ));
+        )));
     }
     if !gone.healthy || gone.weight == 0 {
         return Ok(());
@@ -113,11 +141,11 @@ fn ensure_removable(service: &str, backends: &Backends, servers: &[Server], gone
         let ill: Vec<String> =
             others().filter(of(version)).filter(|s| !s.healthy).map(Server::text).collect();
         if !ill.is_empty() && ill.len() == others().filter(of(version)).count() {
-            return Err(failed!(
+            return Err(Refusal::Failed(format!(
                 "{server} is the last healthy server of {service} (the health check is failing on {}); fix that or add \
                  another server first",
                 ill.join(", ")
-            ));
+            )));
         }
     }
     // Below the quorum, the sorry server would also take the clients of the remaining servers.
@@ -131,19 +159,15 @@ fn ensure_removable(service: &str, backends: &Backends, servers: &[Server], gone
                 (format!("{{ weight: {weight} }}"), format!("a total weight of {sum} would remain"))
             }
         };
-        return Err(failed!(
+        return Err(Refusal::Failed(format!(
             "without {server}, {service} would fall below its `quorum: {quorum}` ({left}) and all new connections would \
              go to the sorry server; fix or add another server first, or lower the quorum"
-        ));
+        )));
     }
     Ok(())
 }
 
-fn ensure_addable(
-    backends: &Backends,
-    address: ServerAddress,
-    port: Option<u16>,
-) -> std::result::Result<(), String> {
+fn ensure_addable(backends: &Backends, address: ServerAddress, port: Option<u16>) -> Result<(), String> {
     if port.is_some() && backends.method != Method::Nat {
         return Err(format!(
             "a real server can have its own port only with method nat, not with {}",
@@ -164,9 +188,11 @@ fn ensure_addable(
 
 #[cfg(test)]
 mod tests {
+    use onemac_decisions::health::NOT_YET_CHECKED;
+
     use super::super::changes::tests::{service, weights};
     use super::*;
-    use crate::control::messages::{Backend, NOT_YET_CHECKED};
+    use crate::status::Backend;
 
     #[test]
     fn accepts_server_name_as_listed() {
@@ -236,7 +262,10 @@ mod tests {
             ("example.org", BackendCommand::Weight(1), 2),
         ] {
             let before = changes.clone();
-            let refused = changes.run_command("a", &web, server, command).map_err(|failure| failure.code());
+            let refused = changes.run_command("a", &web, server, command).map_err(|refusal| match refusal {
+                Refusal::Failed(_) => 1,
+                Refusal::Usage(_) => 2,
+            });
             assert_eq!(refused.err(), Some(code), "{server} {command:?}");
             assert_eq!(changes, before);
         }

@@ -86,8 +86,7 @@ impl Permutation {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const SLOTS: u32 = onemac_rules::FORWARD_SLOTS;
+    use crate::slots::SLOTS;
 
     fn servers(weights: &[u16]) -> Vec<(String, u16)> {
         weights.iter().enumerate().map(|(n, weight)| (format!("10.0.0.{n}"), *weight)).collect()

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use onemac_config::{ServerAddress, Service};
+use onemac_decisions::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 
 use super::pool::{self, Key, Server};
-use crate::util::error::Result;
 
 /// Maximum number of changes to keep, so that they fit in one datagram. Larger sets of changes belong in the config
 /// file.
@@ -31,6 +31,7 @@ impl From<Changes> for Vec<(Key, Entry)> {
     }
 }
 
+/// The latest change to one server.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Entry {
     /// Version, greater than that of every change known to its author. Ties are broken by the author's name.
@@ -104,6 +105,7 @@ impl Changes {
         news
     }
 
+    /// Returns whether no change has been recorded.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -167,17 +169,23 @@ impl Changes {
     }
 
     /// Records a change to a server, which applies to all hosts.
-    pub(super) fn set(&mut self, me: &str, service: &Service, server: String, to: Change) -> Result<()> {
+    pub(super) fn set(
+        &mut self,
+        me: &str,
+        service: &Service,
+        server: String,
+        to: Change,
+    ) -> Result<(), Refusal> {
         let over = configured_weight(service, &server);
         let key = (service.name.clone(), server);
         if !self.0.contains_key(&key) {
             self.make_room();
         }
         if self.0.len() >= MAX && !self.0.contains_key(&key) {
-            return Err(failed!(
+            return Err(Refusal::Failed(format!(
                 "the limit of {MAX} runtime changes to real servers has been reached; add the changes to the config file \
                  and reload it"
-            ));
+            )));
         }
         let version = self.next_version();
         self.0.insert(key, Entry { version, by: me.into(), to, over });
@@ -246,18 +254,18 @@ pub fn parse(server: &str) -> Option<(ServerAddress, Option<u16>)> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::control::messages::BackendCommand;
-    use crate::director::{example, updates::Servers};
+    use crate::command::BackendCommand;
+    use crate::{example, status::Servers};
 
     impl Changes {
         /// Applies a command, assuming that no server is unhealthy.
-        pub fn run_command(
+        pub(crate) fn run_command(
             &mut self,
             me: &str,
             of: &Service,
             server: &str,
             what: BackendCommand,
-        ) -> Result<String> {
+        ) -> Result<String, Refusal> {
             self.apply_command(me, of, &Servers::default(), server, what)
         }
     }

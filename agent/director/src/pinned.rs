@@ -1,0 +1,82 @@
+//! Tracks pinned connections and persistent clients, whose real server differs from the one that their slot maps to.
+//! This happens if they started before the servers or weights changed, or if the mapping will change once all servers
+//! are healthy. They are reported to the other directors, so that a director that takes over their slices forwards them
+//! to the correct server.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use onemac_core::time::Time;
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of connections per message. An IPv4 connection takes about 20 bytes.
+const MAX_PER_MESSAGE: usize = 500;
+/// Maximum number of connections to report. A director only has more than this if its set of servers is unstable.
+const MAX: usize = 50_000;
+/// Interval between repeated reports of a connection. The first two reports are sent without delay, in case a datagram
+/// is lost.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+const IMMEDIATE_REPORTS: u8 = 2;
+
+/// An address and a port.
+pub type Endpoint = (IpAddr, u16);
+
+/// A client endpoint, a VIP endpoint and a server ID. An entry with client port 0 represents a persistent client.
+pub type Entry = (Endpoint, Endpoint, u32);
+
+/// The pinned connections of one service, as reported by one director to the others.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PinnedConnections {
+    /// Name of the service.
+    pub service: String,
+    /// The connections and persistent clients.
+    pub connections: Vec<Entry>,
+}
+
+/// How many times each connection has been reported, and when it was last reported.
+#[derive(Debug, Default)]
+pub struct ReportSchedule(BTreeMap<(String, Entry), (u8, Time)>);
+
+impl ReportSchedule {
+    /// Returns the reports that are now due, given all connections that the slots map to a different server.
+    pub fn messages(&mut self, now: Time, all: Vec<(String, Entry)>) -> Vec<PinnedConnections> {
+        let before = std::mem::take(&mut self.0);
+        let mut due: BTreeMap<String, Vec<_>> = BTreeMap::new();
+        for key in all.into_iter().take(MAX) {
+            let (times, last) = before.get(&key).copied().unwrap_or_default();
+            let is_due = times < IMMEDIATE_REPORTS || now.since(last) >= REPEAT_INTERVAL;
+            if is_due {
+                due.entry(key.0.clone()).or_default().push(key.1);
+            }
+            self.0.insert(key, if is_due { (times.saturating_add(1), now) } else { (times, last) });
+        }
+        let of_service = |(service, connections): (String, Vec<_>)| {
+            let message =
+                |chunk: &[_]| PinnedConnections { service: service.clone(), connections: chunk.to_vec() };
+            connections.chunks(MAX_PER_MESSAGE).map(message).collect::<Vec<_>>()
+        };
+        due.into_iter().flat_map(of_service).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn connection(port: u16, server: u32) -> Entry {
+        (([198, 51, 100, 7].into(), port), ([192, 0, 2, 25].into(), 80), server)
+    }
+
+    #[test]
+    fn reports_twice_then_periodically() {
+        let (mut told, start) = (ReportSchedule::default(), Time::default() + Duration::from_secs(100));
+        let mut at = |seconds, ports: &[u16]| -> usize {
+            let all = ports.iter().map(|port| ("web".to_owned(), connection(*port, 1))).collect();
+            let messages = told.messages(start + Duration::from_secs(seconds), all);
+            messages.iter().map(|message| message.connections.len()).sum()
+        };
+        assert_eq!([at(0, &[1]), at(2, &[1, 2]), at(4, &[1, 2]), at(6, &[1, 2])], [1, 2, 1, 0]);
+        assert_eq!([at(62, &[1, 2]), at(64, &[1, 2])], [1, 1]);
+    }
+}
