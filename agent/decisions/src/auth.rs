@@ -17,10 +17,13 @@
 //!
 //! This module does not provide confidentiality. The cluster state is readable on the network.
 
+mod handshake;
 mod key;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
+
+use onemac_core::time::Time;
 
 pub use self::key::{Key, SecretId};
 use crate::frames::{self, Mac, is_authentic};
@@ -93,6 +96,8 @@ struct Session {
     accepts: Vec<SecretId>,
     /// Number of datagrams sent to the peer since the last greeting.
     since_greeting: u32,
+    /// When a datagram from the peer was last answered with a greeting.
+    greeted_at: Option<Time>,
 }
 
 /// Secrets that a peer uses and accepts.
@@ -123,12 +128,12 @@ impl Authenticator {
     }
 
     /// Returns whether it is time to send the peer another greeting that advertises the accepted secrets.
-    pub fn greeting_due(&self, peer: SocketAddr) -> bool {
+    fn greeting_due(&self, peer: SocketAddr) -> bool {
         self.sessions.get(&peer).is_some_and(|p| p.since_greeting >= GREETING_EVERY)
     }
 
     /// Returns whether the peer's nonce is known. Until it is, the peer accepts only greetings from us.
-    pub fn knows_peer(&self, peer: SocketAddr) -> bool {
+    fn knows_peer(&self, peer: SocketAddr) -> bool {
         self.sessions.get(&peer).is_some_and(|p| p.nonce != 0)
     }
 

@@ -40,10 +40,6 @@ const BATCH_SIZE: usize = 512;
 const BATCH_BYTES: usize = 1 << 20;
 const BATCH_DELAY: Duration = Duration::from_millis(1);
 
-/// Minimum interval between two greetings to a host. Any greeting starts a handshake with the host's current run,
-/// regardless of which datagram triggered it, so a flood of replayed datagrams cannot delay the handshake.
-const GREETING_INTERVAL: Duration = Duration::from_millis(20);
-
 /// Capacity of the queue of incoming messages for the event loop, enough for several rounds in the largest cluster.
 /// When it is full, new messages are dropped and gossip repairs the loss.
 const QUEUE: usize = 1024;
@@ -105,31 +101,13 @@ pub struct GossipSocket {
     me: SocketAddr,
     socket: UdpSocket,
     authenticator: Mutex<Authenticator>,
-    /// Rate limits for our responses to datagrams, keyed by source address, which may be spoofed. Only configured hosts
-    /// have an entry.
-    limits: Mutex<HashMap<SocketAddr, Limits>>,
+    /// When each configured host was last reported as unauthenticated. The source address may be spoofed.
+    reported: Mutex<HashMap<SocketAddr, Time>>,
     peers: RwLock<HashMap<SocketAddr, String>>,
     /// Address of the most recent sender that is not a configured host.
     last_unknown_sender: Mutex<Option<SocketAddr>>,
     /// Datagram counters shown to the operator.
     pub counts: Counts,
-}
-
-/// When a host was last greeted, and when it was last reported as unauthenticated.
-#[derive(Default)]
-struct Limits {
-    greeted: Option<Time>,
-    reported: Option<Time>,
-}
-
-/// Returns whether `interval` has elapsed since `last`. If so, sets `last` to the current time.
-fn check_rate_limit(last: &mut Option<Time>, interval: Duration) -> bool {
-    let now = clock::now();
-    let may = last.is_none_or(|at| now.since(at) >= interval);
-    if may {
-        *last = Some(now);
-    }
-    may
 }
 
 impl GossipSocket {
@@ -147,9 +125,9 @@ impl GossipSocket {
         let _ = setsockopt(&socket, RcvBufForce, &RECEIVE_BUFFER);
         let authenticator = Mutex::new(Authenticator::new(keys, me, nonce));
         let peers = RwLock::new(peers);
-        let limits = Mutex::default();
+        let reported = Mutex::default();
         let (last_unknown_sender, counts) = (Mutex::default(), Counts::default());
-        Ok(Arc::new(GossipSocket { me, socket, authenticator, limits, peers, last_unknown_sender, counts }))
+        Ok(Arc::new(GossipSocket { me, socket, authenticator, reported, peers, last_unknown_sender, counts }))
     }
 
     /// Sends `body` to `to`, or a greeting instead if the handshake is not complete. Returns whether a datagram was
@@ -161,17 +139,7 @@ impl GossipSocket {
         if to == self.me {
             return false;
         }
-        let (greeting, datagram) = {
-            let mut authenticator = self.authenticator.lock();
-            match authenticator.knows_peer(to) {
-                true => {
-                    let greeting =
-                        authenticator.greeting_due(to).then(|| authenticator.sign(to, Kind::Hello, &[]));
-                    (greeting, authenticator.sign(to, kind, body))
-                }
-                false => (None, authenticator.sign(to, Kind::Hello, &[])),
-            }
-        };
+        let (greeting, datagram) = self.authenticator.lock().send(to, kind, body);
         if let Some(greeting) = greeting {
             self.try_send(to, &greeting);
         }
@@ -255,39 +223,24 @@ impl GossipSocket {
             *self.last_unknown_sender.lock() = Some(from);
             return;
         };
-        let greeting = {
-            let mut authenticator = self.authenticator.lock();
-            let met = authenticator.knows_peer(from);
-            match authenticator.verify(from, datagram) {
-                Verified::New(kind, body) => {
-                    self.counts.accepted.fetch_add(1, Ordering::Relaxed);
-                    self.deliver((from, host), kind, body, queue);
-                    // Acknowledge the first authentic datagram of a run, so that the peer knows it arrived.
-                    (!met).then(|| authenticator.sign(from, Kind::Hello, &[]))
-                }
-                Verified::NeedsGreeting => {
-                    let may_greet = check_rate_limit(
-                        &mut self.limits.lock().entry(from).or_default().greeted,
-                        GREETING_INTERVAL,
-                    );
-                    may_greet.then(|| authenticator.sign_greeting(from, datagram))
-                }
-                Verified::Replay => {
-                    self.counts.replayed.fetch_add(1, Ordering::Relaxed);
-                    None
-                }
-                Verified::Forged => {
-                    self.counts.forged.fetch_add(1, Ordering::Relaxed);
-                    if check_rate_limit(
-                        &mut self.limits.lock().entry(from).or_default().reported,
-                        UNAUTHENTICATED_INTERVAL,
-                    ) {
-                        let _ = queue.try_send(Incoming::Unauthenticated(host.clone()));
-                    }
-                    None
+        let now = clock::now();
+        let (verified, greeting) = self.authenticator.lock().receive(now, from, datagram);
+        match verified {
+            Verified::New(kind, body) => {
+                self.counts.accepted.fetch_add(1, Ordering::Relaxed);
+                self.deliver((from, host), kind, body, queue);
+            }
+            Verified::NeedsGreeting => {}
+            Verified::Replay => drop(self.counts.replayed.fetch_add(1, Ordering::Relaxed)),
+            Verified::Forged => {
+                self.counts.forged.fetch_add(1, Ordering::Relaxed);
+                let mut reported = self.reported.lock();
+                if reported.get(&from).is_none_or(|at| now.since(*at) >= UNAUTHENTICATED_INTERVAL) {
+                    reported.insert(from, now);
+                    let _ = queue.try_send(Incoming::Unauthenticated(host.clone()));
                 }
             }
-        };
+        }
         if let Some(greeting) = greeting {
             self.try_send(from, &greeting);
         }
