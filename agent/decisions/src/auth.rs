@@ -85,7 +85,12 @@ pub struct Authenticator {
 struct Session {
     /// Nonce of the peer's current run, or 0 if it is not known yet.
     nonce: u64,
-    retired: VecDeque<u64>,
+    /// Nonces of the peer's earlier runs, each with the highest counter that was accepted from it.
+    retired: VecDeque<(u64, u64)>,
+    /// Number of times that this session was started over. It is added to our nonce for this peer.
+    resets: u64,
+    /// When a datagram from the peer was last accepted.
+    accepted_at: Time,
     sent: u64,
     newest: u64,
     /// Replay window. Bit `i` is set if counter `newest - i` has been received.
@@ -156,7 +161,7 @@ impl Authenticator {
         session.sent += 1;
         let mut datagram = Vec::with_capacity(HEADER + body.len());
         datagram.push(kind as u8);
-        for number in [self.nonce, theirs, session.sent] {
+        for number in [self.nonce.wrapping_add(session.resets), theirs, session.sent] {
             datagram.extend_from_slice(&number.to_le_bytes());
         }
         let key = self.keys.get(key).map_or(&[0; 32], |key| &key.gossip);
@@ -189,11 +194,11 @@ impl Authenticator {
         let (header, body) = datagram.split_at(HEADER);
         let Some(kind) = Kind::from_byte(header[0]) else { return Verified::Forged };
         let [theirs, ours, counter] = [1, 9, 17].map(|at| number(&header[at..]));
-        if ours != self.nonce {
+        let session = self.sessions.entry(from).or_default();
+        if ours != self.nonce.wrapping_add(session.resets) {
             return Verified::NeedsGreeting;
         }
-        let session = self.sessions.entry(from).or_default();
-        if session.retired.contains(&theirs) {
+        if session.retired.iter().any(|(nonce, _)| *nonce == theirs) {
             return Verified::Replay;
         }
         if session.nonce != theirs {
@@ -218,7 +223,7 @@ impl Session {
     /// Resets the session for a new run of the peer and retires the previous nonce.
     fn restart(&mut self, nonce: u64) {
         if self.nonce != 0 {
-            self.retired.push_back(self.nonce);
+            self.retired.push_back((self.nonce, self.newest));
             if self.retired.len() > RETIRED_MAX {
                 self.retired.pop_front();
             }

@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use onemac_core::time::Time;
 
-use super::{Authenticator, Kind, Verified};
+use super::{Authenticator, Kind, Session, Verified, number};
 
 /// Minimum interval between two greetings to a host. Any greeting starts a handshake with the host's current run,
 /// regardless of which datagram triggered it, so a flood of replayed datagrams cannot delay the handshake.
 const GREETING_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long a peer must be silent before a new datagram from one of its retired runs resets the session.
+const RESET_DELAY: Duration = Duration::from_millis(500);
 
 impl Authenticator {
     /// Returns a greeting if one is due, and the datagram that carries `body`. Until the handshake is complete, that
@@ -32,12 +35,31 @@ impl Authenticator {
         let was_known = self.knows_peer(from);
         let verified = self.verify(from, datagram);
         let greeting = match verified {
-            // Acknowledge the first authentic datagram of a run, so that the peer knows it arrived.
-            Verified::New(..) => (!was_known).then(|| self.sign(from, Kind::Hello, &[])),
+            Verified::New(..) => {
+                self.sessions.entry(from).or_default().accepted_at = now;
+                // Acknowledge the first authentic datagram of a run, so that the peer knows it arrived.
+                (!was_known).then(|| self.sign(from, Kind::Hello, &[]))
+            }
             Verified::NeedsGreeting => self.may_greet(now, from).then(|| self.sign_greeting(from, datagram)),
-            Verified::Replay | Verified::Forged => None,
+            Verified::Replay => {
+                self.reset_if_locked_out(now, from, datagram);
+                None
+            }
+            Verified::Forged => None,
         };
         (verified, greeting)
+    }
+
+    /// Starts the session over if the peer's current run may have been retired by mistake. Nonces have no order, so that
+    /// happens when the first datagram to arrive from an earlier run comes after those of the current run. Our nonce for
+    /// the peer changes, which invalidates every datagram sent so far and makes it safe to forget the retired nonces.
+    fn reset_if_locked_out(&mut self, now: Time, peer: SocketAddr, datagram: &[u8]) {
+        let session = self.sessions.entry(peer).or_default();
+        let [theirs, counter] = [1, 17].map(|at| number(&datagram[at..]));
+        let is_new = session.retired.iter().any(|(nonce, newest)| *nonce == theirs && counter > *newest);
+        if is_new && now.since(session.accepted_at) >= RESET_DELAY {
+            *session = Session { sent: session.sent, resets: session.resets + 1, ..Session::default() };
+        }
     }
 
     fn may_greet(&mut self, now: Time, peer: SocketAddr) -> bool {

@@ -120,6 +120,31 @@ fn rejects_datagrams_recorded_before_restart() {
 }
 
 #[test]
+fn late_datagram_from_an_unseen_run_does_not_lock_out_the_current_run() {
+    let mut b = Authenticator::new(keys(&[7]), address(2), 22);
+    let mut earlier = Authenticator::new(keys(&[7]), address(1), 11);
+    let late = earlier.sign_greeting(b.me, &b.sign(address(1), Kind::Hello, b""));
+    let mut a = Authenticator::new(keys(&[7]), address(1), 12);
+    greet(&mut a, &mut b);
+    let accepted = a.sign(b.me, Kind::Report, b"accepted");
+    for datagram in [&accepted, &late] {
+        assert!(matches!(b.receive(Time::from_millis(0), a.me, datagram).0, Verified::New(..)));
+    }
+    let reports_accepted = [100, 600, 700, 800].map(|ms| {
+        let (now, report) = (Time::from_millis(ms), a.sign(b.me, Kind::Report, b"report"));
+        let (verified, greeting) = b.receive(now, a.me, &report);
+        if let Some(greeting) = greeting {
+            a.receive(now, b.me, &greeting);
+        }
+        matches!(verified, Verified::New(..))
+    });
+    assert_eq!(reports_accepted, [false, false, false, true]);
+    for datagram in [&accepted, &late] {
+        assert_eq!(b.verify(a.me, datagram), Verified::NeedsGreeting);
+    }
+}
+
+#[test]
 fn rotates_secret_one_host_at_a_time() {
     let (mut a, mut b) = pair();
     assert_eq!(report(&mut a, &mut b), 7);
