@@ -17,7 +17,7 @@ use onemac_core::node::{Input, Node, Staged, StartParams};
 use onemac_core::time::Time;
 use onemac_core::view::ConfigId;
 
-pub use self::admission::needs_restart;
+pub use self::admission::{RestartKey, needs_restart};
 pub use self::applied::Applied;
 pub use self::changes::describe;
 pub use self::history::History;

@@ -283,11 +283,14 @@ impl Site<'_> {
             Ok(()) => links.ensure_no_local_conflict(vips).await,
             refused => refused,
         };
-        let free = match held {
+        let (free, probe_failed) = match held {
             // Skip this if the VIP interface exists, because only this host would reply, with the cluster MAC, which is
             // not a conflict.
-            Ok(()) if !there => conflict::ensure_no_address_conflict(&wanted).await,
-            held => held.map(|()| None),
+            Ok(()) if !there => match conflict::holders(&wanted).await {
+                Ok(holders) => (holders.ensure_no_conflict(&wanted), false),
+                Err(error) => (Err(error), true),
+            },
+            held => (held.map(|()| None), false),
         };
         let root = nix::unistd::geteuid().is_root();
         match free {
@@ -308,7 +311,7 @@ impl Site<'_> {
                 "if no host of this cluster is running yet, look up the MAC address on the switch to find \
                  the machine, and give one of the clusters another VIP",
             ),
-            Err(error) if !root && !error.to_string().contains("already") => {
+            Err(error) if !root && probe_failed => {
                 report.note(
                     "the VIPs were not checked for address conflicts",
                     error.to_string(),

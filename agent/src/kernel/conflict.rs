@@ -28,20 +28,20 @@ const LENGTH: usize = 2048;
 /// Fails if a machine outside the cluster responds for one of the VIPs. Otherwise returns the hardware address of a
 /// machine that responds with the cluster MAC, if there is one.
 pub async fn ensure_no_address_conflict(wanted: &DesiredState) -> Result<Option<MacAddr>> {
-    let holders = holders(wanted).await?;
-    holders.describe_conflict(wanted).map_or(Ok(holders.with_cluster_mac), |what| Err(Failure::failed(what)))
+    holders(wanted).await?.ensure_no_conflict(wanted)
 }
 
 /// The machines that respond to probes for the VIPs.
 #[derive(Debug, Default)]
-struct Holders {
+pub struct Holders {
     /// MAC addresses of machines outside the cluster, keyed by VIP.
     others: BTreeMap<IpAddr, MacAddr>,
     /// Hardware address of a machine that responds with the cluster MAC.
     with_cluster_mac: Option<MacAddr>,
 }
 
-async fn holders(wanted: &DesiredState) -> Result<Holders> {
+/// Probes the VIPs. Returns an error if the probes cannot be sent.
+pub async fn holders(wanted: &DesiredState) -> Result<Holders> {
     let asked = wanted.clone();
     let found = tokio::task::spawn_blocking(move || probe_vips(&asked)).await;
     let (device, advice) = (&wanted.interface, "this needs root, or CAP_NET_ADMIN and CAP_NET_RAW");
@@ -56,6 +56,11 @@ pub async fn describe_conflict(wanted: &DesiredState) -> Result<Option<String>> 
 }
 
 impl Holders {
+    /// Evaluates the replies as described for [`ensure_no_address_conflict`].
+    pub fn ensure_no_conflict(&self, wanted: &DesiredState) -> Result<Option<MacAddr>> {
+        self.describe_conflict(wanted).map_or(Ok(self.with_cluster_mac), |what| Err(Failure::failed(what)))
+    }
+
     fn describe_conflict(&self, wanted: &DesiredState) -> Option<String> {
         let (vip, mac) = self.others.first_key_value()?;
         Some(format!(

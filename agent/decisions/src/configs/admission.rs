@@ -99,7 +99,7 @@ pub fn ensure_reloadable(
         }
     }
     let keys = needs_restart(&before, new, me);
-    let moved = keys.first().filter(|_| keys.len() == 1).and_then(|key| key.strip_prefix("gossip of "));
+    let moved = if let [RestartKey::Gossip(host)] = &keys[..] { Some(host.as_str()) } else { None };
     Err(match moved.filter(|moved| *moved != me) {
         _ if keys.is_empty() => return Ok(()),
         Some(moved) => format!(
@@ -107,7 +107,7 @@ pub fn ensure_reloadable(
              `systemctl stop onemac` there, then try again"
         ),
         // `auto` derives the MAC from the first VIP.
-        None if keys.iter().any(|key| key == "mac") => format!(
+        None if keys.contains(&RestartKey::Mac) => format!(
             "the new file would change the cluster MAC, which is not possible while the cluster is running; nothing was \
              changed. To keep the current one, set `mac: {}`. To change it, stop all agents and start them with the new \
              file",
@@ -116,40 +116,62 @@ pub fn ensure_reloadable(
         None => format!(
             "{} cannot be changed by a reload; nothing was changed. Copy the file to every host, then run `systemctl \
              restart onemac` on each in turn",
-            keys.join(", ")
+            keys.iter().map(RestartKey::to_string).collect::<Vec<_>>().join(", ")
         ),
     })
 }
 
+/// A config key that a reload cannot change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RestartKey {
+    /// The cluster MAC.
+    Mac,
+    /// The gossip address of this host.
+    Gossip(String),
+    /// Any other key, as it is named in messages.
+    Other(String),
+}
+
+impl std::fmt::Display for RestartKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Mac => f.write_str("mac"),
+            Self::Gossip(host) => write!(f, "gossip of {host}"),
+            Self::Other(key) => f.write_str(key),
+        }
+    }
+}
+
 /// Returns the changed keys that require restarting all agents. The list is empty if a reload is enough.
-pub fn needs_restart(before: &ClusterConfig, after: &ClusterConfig, me: &str) -> Vec<String> {
+pub fn needs_restart(before: &ClusterConfig, after: &ClusterConfig, me: &str) -> Vec<RestartKey> {
     let mut keys = Vec::new();
-    let mut differ = |key: &str, differs: bool| {
+    let other = |key: &str| RestartKey::Other(key.to_owned());
+    let mut differ = |key: RestartKey, differs: bool| {
         if differs {
-            keys.push(key.to_owned());
+            keys.push(key);
         }
     };
-    differ("cluster", before.cluster != after.cluster);
-    differ("secret_file", before.secret_file != after.secret_file);
-    differ("mac", before.mac != after.mac);
-    differ("link", before.link != after.link);
-    differ("slices", before.slices != after.slices);
-    differ("affinity", before.affinity != after.affinity);
+    differ(other("cluster"), before.cluster != after.cluster);
+    differ(other("secret_file"), before.secret_file != after.secret_file);
+    differ(RestartKey::Mac, before.mac != after.mac);
+    differ(other("link"), before.link != after.link);
+    differ(other("slices"), before.slices != after.slices);
+    differ(other("affinity"), before.affinity != after.affinity);
     for service in services(after).iter().filter(|name| services(before).contains(name)) {
         // Hosts switch one at a time, so during the change a client would map to different slices on different hosts.
         let differs = affinity(before, service) != affinity(after, service);
-        differ(&format!("affinity of {service}"), differs && before.affinity == after.affinity);
+        differ(other(&format!("affinity of {service}")), differs && before.affinity == after.affinity);
     }
-    differ("router", before.router != after.router);
-    differ("xdp", before.xdp != after.xdp);
-    differ("partition", before.partition != after.partition);
-    differ("timing.heartbeat", before.timing.heartbeat != after.timing.heartbeat);
-    differ("timing.lease", before.timing.lease != after.timing.lease);
+    differ(other("router"), before.router != after.router);
+    differ(other("xdp"), before.xdp != after.xdp);
+    differ(other("partition"), before.partition != after.partition);
+    differ(other("timing.heartbeat"), before.timing.heartbeat != after.timing.heartbeat);
+    differ(other("timing.lease"), before.timing.lease != after.timing.lease);
     for host in &after.hosts {
         if let Some(known) = before.host(&host.name) {
-            differ(&format!("gossip of {}", host.name), host.gossip != known.gossip);
+            differ(RestartKey::Gossip(host.name.clone()), host.gossip != known.gossip);
             differ(
-                &format!("interface of {}", host.name),
+                other(&format!("interface of {}", host.name)),
                 host.name == me && host.interface != known.interface,
             );
         }
