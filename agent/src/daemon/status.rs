@@ -177,7 +177,7 @@ impl Snapshot<'_> {
         let others = core.hosts.iter().filter(|h| h.alive && h.name != self.context.host.name);
         let others: Vec<&str> = others.map(|h| h.name.as_str()).collect();
         let (servers, uncounted) = self.real_servers.cluster_totals(&s.name, &others);
-        let Servers { listed, deviations, last_resort, traffic, per_second } = servers;
+        let Servers { listed, deviations, last_resort, traffic, per_second, .. } = servers;
         Service {
             name: s.name.clone(),
             mode: self.mode(&s.name).into(),
