@@ -1,10 +1,10 @@
 //! Notes about non-obvious effects of the configuration of a service with real servers.
 
-use onemac_config::{ClusterConfig, Service};
+use onemac_config::{Affinity, Backends, ClusterConfig, Engine, Scheduler, Service};
 use onemac_core::delivery::IpVersion;
 use onemac_decisions::health::check_applies_to_host;
 
-use super::pool;
+use super::{pool, slots};
 
 /// Returns notes about a configuration, shown to the operator when it is checked.
 pub fn notes(config: &ClusterConfig) -> Vec<String> {
@@ -34,7 +34,45 @@ fn service_notes(config: &ClusterConfig, service: &Service) -> Vec<String> {
              combined with it, to test the director itself"
         ));
     }
+    notes.extend(companion_note(config, service, backends));
     notes
+}
+
+/// Explains why `follows` does not keep a client on one real server, if that is the case.
+fn companion_note(config: &ClusterConfig, service: &Service, backends: &Backends) -> Option<String> {
+    service.follows.as_ref()?;
+    slots::companions(&config.services, service).find_map(|other| {
+        let why = selection_difference(backends, other.backends.as_ref()?)?;
+        Some(format!(
+            "service {}: `follows` keeps a client on one director, but the client may reach a different real server \
+             than for service {}, because {why}",
+            service.name, other.name
+        ))
+    })
+}
+
+fn selection_difference(ours: &Backends, theirs: &Backends) -> Option<&'static str> {
+    let weights = |backends: &Backends| {
+        let weight = |weight: u16| if backends.scheduler == Scheduler::Rr { weight.min(1) } else { weight };
+        let servers = backends.servers.iter();
+        let mut weights: Vec<_> =
+            servers.map(|it| (pool::ip(it.address), it.port, weight(it.weight))).collect();
+        weights.sort_unstable();
+        weights.into_iter().map(|(address, _, weight)| (address, weight)).collect::<Vec<_>>()
+    };
+    if [ours, theirs].iter().any(|backends| backends.effective_engine() == Engine::Ipvs) {
+        Some("IPVS schedules each service separately; use `engine: nft` for both")
+    } else if slots::affinity(ours) == Affinity::ClientPort
+        || slots::affinity(ours) != slots::affinity(theirs)
+    {
+        Some(
+            "they do not both choose by client address; give both `scheduler: mh` without flags, and the same `netmask`",
+        )
+    } else if weights(ours) != weights(theirs) {
+        Some("their servers or weights differ; list the same addresses and weights for both")
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -51,6 +89,22 @@ mod tests {
         assert!(web("", v4)[0].contains("clients of 2001:db8::25 will get no reply"));
         assert_eq!(web("vips: [192.0.2.25],", v4), Vec::<String>::new());
         assert_eq!(web("", &format!("{v4}, {{ address: local }}")), Vec::<String>::new());
+    }
+
+    #[test]
+    fn notes_linked_services_that_choose_different_servers() {
+        let with = |more: &str, weight: u16| {
+            let service = |keys: &str, more: &str, weight| {
+                let servers = format!("[{{ address: local }}, {{ address: 10.0.0.1, weight: {weight} }}]");
+                format!("{keys}, backends: {{ method: nat, {more} servers: {servers} }}")
+            };
+            let tls = service("name: tls, ports: [443], follows: web", more, weight);
+            notes(&config(&format!("{} }}, {{ {tls}", service("ports: [80]", "", 1)))).concat()
+        };
+        assert_eq!(with("", 1), "");
+        assert!(with("", 2).contains("servers or weights differ"));
+        assert!(with("scheduler: wrr,", 1).contains("`scheduler: mh`"));
+        assert!(with("engine: ipvs,", 1).contains("`engine: nft`"));
     }
 
     #[test]

@@ -43,7 +43,7 @@ impl Changes {
             )));
         };
         if command == BackendCommand::Reset {
-            return Ok(self.reset(me, service));
+            return Ok(with_table_warning(self.reset(me, service), told));
         }
         let (address, port) = parse(server).ok_or_else(|| {
             Refusal::Usage(format!(
@@ -87,6 +87,7 @@ impl Changes {
             BackendCommand::Weight(0) | BackendCommand::Drain => {
                 let known = known.ok_or_else(missing)?;
                 ensure_removable(name, backends, &servers, known)?;
+                ensure_connections_survive(name, told, known)?;
                 (
                     Change::Weight(0),
                     format!(
@@ -103,6 +104,7 @@ impl Changes {
             BackendCommand::Remove => {
                 let known = known.ok_or_else(missing)?;
                 ensure_removable(name, backends, &servers, known)?;
+                ensure_connections_survive(name, told, known)?;
                 (
                     Change::Removed,
                     format!(
@@ -112,7 +114,30 @@ impl Changes {
             }
         };
         self.set(me, service, server, to)?;
-        Ok(said)
+        Ok(with_table_warning(said, told))
+    }
+}
+
+/// Rejects draining or removing a server that has clients while the connection table is full. Its connections that did
+/// not fit would be sent to other servers, which would reset them.
+fn ensure_connections_survive(service: &str, told: &Servers, server: &Server) -> Result<(), Refusal> {
+    if !(told.table_full && server.healthy && server.weight > 0) {
+        return Ok(());
+    }
+    Err(Refusal::Failed(format!(
+        "this director's connection table is full, so taking {} out of {service} would break its connections that did \
+         not fit; nothing was changed. Wait until the load drops or add a director. To accept the loss, change the server \
+         in the config file instead",
+        server.text()
+    )))
+}
+
+fn with_table_warning(message: String, told: &Servers) -> String {
+    match told.table_full {
+        true => format!(
+            "{message}\nwarning: this director's connection table is full, so some connections that did not fit may break"
+        ),
+        false => message,
     }
 }
 
@@ -244,6 +269,16 @@ mod tests {
             drain("10.0.0.1:8080", Some(NOT_YET_CHECKED)).is_ok() && drain("10.0.0.1:8080", None).is_ok()
         );
         assert!(drain("10.0.0.2", Some("no answer")).is_ok(), "it has no clients");
+    }
+
+    #[test]
+    fn full_table_prevents_drains_and_warns_of_other_changes() {
+        let told = Servers { table_full: true, ..Servers::default() };
+        let run = |command| Changes::default().apply_command("a", &service(5), &told, "10.0.0.2", command);
+        for command in [BackendCommand::Drain, BackendCommand::Weight(0), BackendCommand::Remove] {
+            assert!(matches!(run(command), Err(Refusal::Failed(why)) if why.contains("table is full")));
+        }
+        assert!(run(BackendCommand::Weight(2)).unwrap().contains("\nwarning: "));
     }
 
     #[test]

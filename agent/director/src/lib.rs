@@ -19,6 +19,7 @@ mod example;
 pub mod hosts;
 mod maglev;
 pub mod meters;
+pub mod overflow;
 pub mod pinned;
 pub mod pool;
 pub mod selector;

@@ -112,6 +112,8 @@ pub struct Target {
     pub l_threshold: u32,
     /// Whether clients bound to this server by `persistence` stay on it. This is true for a drained server.
     pub keeps_clients: bool,
+    /// Whether the server is no longer one of the service's regular servers, or never was.
+    pub removed: bool,
     /// Whether the server is down, so that its connections are lost.
     pub down: bool,
 }
@@ -186,6 +188,7 @@ pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
         u_threshold: 0,
         l_threshold: 0,
         keeps_clients: false,
+        removed: true,
         down: false,
     };
     let of = |s: &Server| Target {
@@ -193,6 +196,7 @@ pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
         u_threshold: s.u_threshold,
         l_threshold: s.l_threshold,
         keeps_clients: s.healthy && !s.removed,
+        removed: s.removed,
         down: s.down,
         ..target(s.address, s.port)
     };

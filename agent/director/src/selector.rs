@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_config::{AllFailed, Check, Method, ServerAddress, Service};
+use onemac_config::{AllFailed, Check, Engine, Method, ServerAddress, Service};
 use onemac_core::health::{Change, Health, Rules, State};
 use onemac_core::time::Time;
 use onemac_decisions::unhealthy::Unhealthy;
@@ -14,6 +14,7 @@ use super::changes::{self, Changes};
 use super::client_probe;
 use super::hosts::Hosts;
 use super::meters::{Meter, Meters};
+use super::overflow::Overflow;
 use super::pool::{self, Key, Server, Target, health_check_for};
 use super::server_health::{ServerHealth, round_to_tens, slow_start_progress};
 use super::status::{Backend, ClusterShare, HealthChange, Servers};
@@ -48,6 +49,8 @@ pub struct Selector {
     pub connections: BTreeMap<Key, u32>,
     /// Traffic per server.
     pub meters: Meters,
+    /// State of the connection table, which only direct routing with nftables uses.
+    pub overflow: Overflow,
 }
 
 /// What the previous agent on this host knew when it exited.
@@ -323,7 +326,9 @@ impl Selector {
             all.unhealthy.insert(service.name.clone(), Some(why).filter(|_| is_ill));
             let Meter { total, per_second, .. } = self.meters.for_service(&service.name);
             let deviations = self.changes.deviations(&service);
-            let told = Servers { listed, deviations, last_resort, traffic: total, per_second };
+            let uses_table = backends.method == Method::Direct && backends.effective_engine() == Engine::Nft;
+            let table_full = uses_table && self.overflow.is_full(now);
+            let told = Servers { listed, deviations, last_resort, table_full, traffic: total, per_second };
             all.servers.insert(service.name.clone(), told);
             all.targets.insert(service.name.clone(), targets);
         }

@@ -1,6 +1,8 @@
 //! Maps clients to real servers. The kernel hashes a client to a slot, and this module assigns each slot a server.
 
-use onemac_config::{Backends, Scheduler, ServerAddress};
+use std::collections::BTreeMap;
+
+use onemac_config::{Affinity, Backends, Flag, Netmask, Scheduler, ServerAddress, Service};
 use onemac_core::delivery::IpVersion;
 
 use crate::maglev;
@@ -11,13 +13,15 @@ pub const SLOTS: u32 = 1021;
 
 /// Returns the index into `targets` for each slot, or nothing if no server accepts clients of this IP version.
 ///
-/// A server that is not `reachable` gets no slots, unless there is no other server.
+/// A server that is not `reachable` gets no slots, unless there is no other server. `all` lists the cluster's services.
 pub fn assign(
-    backends: &Backends,
+    all: &[Service],
+    service: &Service,
     targets: &[Target],
     version: IpVersion,
     reachable: impl Fn(&Target) -> bool,
 ) -> Vec<u16> {
+    let Some(backends) = &service.backends else { return Vec::new() };
     let scheduled = |weight: u16| if backends.scheduler == Scheduler::Rr { weight.min(1) } else { weight };
     let some_reachable = targets.iter().any(|target| *target.weight.get(version) > 0 && reachable(target));
     let current = |target: &Target| match some_reachable && !reachable(target) {
@@ -28,20 +32,113 @@ pub fn assign(
         0 if pool::serves(backends.method, target.address, version) => scheduled(target.usual_weight),
         weight => weight,
     };
-    let names = || targets.iter().map(name);
+    let names = match companions(all, service).next() {
+        Some(_) => machine_names(targets),
+        None => targets.iter().map(name).collect(),
+    };
+    let names = || names.iter().cloned();
     let current_weights: Vec<_> = names().zip(targets.iter().map(current)).collect();
     let usual_weights: Vec<_> = names().zip(targets.iter().map(usual)).collect();
     maglev::slots_with_failover(&usual_weights, &current_weights, SLOTS)
 }
 
+/// Returns the client properties that are hashed to select a server. Schedulers that ignore the client distribute
+/// individual connections.
+pub fn affinity(backends: &Backends) -> Affinity {
+    let with_port =
+        backends.flags.iter().any(|flag| matches!(flag, Flag::ShPort | Flag::MhPort | Flag::Flag2));
+    match (backends.persistence, backends.netmask, backends.scheduler) {
+        (Some(_), Some(Netmask::V4(24) | Netmask::V6(64)), _) => Affinity::Network,
+        (Some(_), _, _) => Affinity::Client,
+        (None, _, Scheduler::Mh | Scheduler::Sh) if !with_port => Affinity::Client,
+        (None, ..) => Affinity::ClientPort,
+    }
+}
+
+/// Returns the other services that are linked to this one by `follows` and forward to some of the same machines.
+pub fn companions<'a>(all: &'a [Service], service: &'a Service) -> impl Iterator<Item = &'a Service> {
+    let leader = |service: &'a Service| service.follows.as_ref().unwrap_or(&service.name);
+    let machines = |service: &'a Service| {
+        service.backends.iter().flat_map(|backends| &backends.servers).map(|server| server.address)
+    };
+    all.iter().filter(move |other| {
+        other.name != service.name
+            && leader(other) == leader(service)
+            && machines(other).any(|machine| machines(service).any(|own| own == machine))
+    })
+}
+
+/// Names the servers without their ports, so that companion services give each slot to the same machine. Further
+/// servers on one machine are numbered in the order of their ports.
+fn machine_names(targets: &[Target]) -> Vec<String> {
+    let mut ordered: Vec<_> = targets.iter().enumerate().collect();
+    // Removed servers come last, because directors forget them at different times.
+    ordered.sort_by_key(|(_, target)| (target.removed, target.port));
+    let (mut names, mut counts) = (vec![String::new(); targets.len()], BTreeMap::<String, u32>::new());
+    for (index, target) in ordered {
+        let machine = address_name(target.address);
+        let count = counts.entry(machine.clone()).or_default();
+        *count += 1;
+        names[index] = if *count == 1 { machine } else { format!("{machine}#{count}") };
+    }
+    names
+}
+
 /// Returns a server name that contains only letters, digits, dots and underscores.
 pub fn name(target: &Target) -> String {
-    let address = match target.address {
-        ServerAddress::Local => "local".to_owned(),
-        ServerAddress::Ip(address) => address.to_string().replace(':', "."),
-    };
+    let address = address_name(target.address);
     match target.port {
         Some(port) => format!("{address}_{port}"),
         None => address,
+    }
+}
+
+fn address_name(address: ServerAddress) -> String {
+    match address {
+        ServerAddress::Local => "local".to_owned(),
+        ServerAddress::Ip(address) => address.to_string().replace(':', "."),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::example;
+
+    /// Returns a NAT service with one server for each port on each of three machines.
+    fn service(name: &str, follows: Option<&str>, ports: &[u16]) -> Service {
+        let on =
+            |machine| ports.iter().map(move |port| format!("{{ address: 10.0.0.{machine}, port: {port} }}"));
+        let servers = (1..=3).flat_map(on).collect::<Vec<_>>().join(", ");
+        let web = example::web(&format!("method: nat, servers: [{servers}]"));
+        Service { name: name.into(), follows: follows.map(Into::into), ..web }
+    }
+
+    fn machines(all: &[Service], index: usize) -> Vec<ServerAddress> {
+        let backends = all[index].backends.as_ref().unwrap();
+        let targets = pool::targets(backends, &pool::configured(backends));
+        let slots = assign(all, &all[index], &targets, IpVersion::V4, |_| true);
+        assert_eq!(slots.len(), SLOTS as usize);
+        slots.into_iter().map(|slot| targets[usize::from(slot)].address).collect()
+    }
+
+    #[test]
+    fn linked_services_choose_the_same_machines() {
+        for all in [
+            [service("web", None, &[8080]), service("tls", Some("web"), &[8443])],
+            [service("web", Some("default"), &[8080]), service("tls", Some("default"), &[8443])],
+            [service("web", None, &[8080, 8081]), service("tls", Some("web"), &[8444, 8443])],
+        ] {
+            assert!(machines(&all, 0) == machines(&all, 1), "{:?}", all[0].backends);
+        }
+    }
+
+    /// Directors of release 0.2.0 hash the address and port, and must choose the same servers during an upgrade.
+    #[test]
+    fn unlinked_services_hash_the_port() {
+        let all = [service("web", None, &[8080]), service("tls", None, &[8443])];
+        let names = [1, 2, 3].map(|machine| (format!("10.0.0.{machine}_8080"), 1));
+        let address = |slot: u16| ServerAddress::Ip([10, 0, 0, slot as u8 + 1].into());
+        assert!(machines(&all, 0).into_iter().eq(maglev::slots(&names, SLOTS).into_iter().map(address)));
     }
 }

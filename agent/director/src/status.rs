@@ -15,6 +15,8 @@ pub struct Servers {
     pub deviations: Vec<String>,
     /// Description of the servers that get new clients while too few are healthy.
     pub last_resort: Option<String>,
+    /// Whether some of the service's connections do not fit in this director's connection table.
+    pub table_full: bool,
     /// Traffic to and from all of the servers.
     pub traffic: Traffic,
     /// Recent per-second rates of that traffic.

@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use onemac_config::{
-    Backends, ClusterConfig, Engine, Flag, Method, Netmask, Scheduler, ServerAddress, Service,
-};
+use onemac_config::{Backends, ClusterConfig, Engine, Method, ServerAddress, Service};
 use onemac_core::delivery::IpVersion;
 pub use onemac_director::hosts::Hosts;
 use onemac_director::slots::{self, name};
@@ -40,21 +38,23 @@ pub fn initial(config: &ClusterConfig, hosts: &Hosts, neighbours: &Neighbours) -
     let of = |service: &Service| {
         let backends = service.backends.as_ref()?;
         let targets = pool::targets(backends, &pool::configured(backends));
-        forward(service, &targets, hosts, neighbours)
+        forward(&config.services, service, &targets, hosts, neighbours)
     };
     config.services.iter().filter_map(of).collect()
 }
 
 /// Returns the slots that a service will have once all of these healthy servers are reachable. The MAC addresses are
 /// placeholders, so the result must not be installed as rules.
-pub fn projected(service: &Service, servers: &[Server]) -> Option<Forward> {
+pub fn projected(all: &[Service], service: &Service, servers: &[Server]) -> Option<Forward> {
     let reached =
         servers.iter().filter_map(|server| Some((pool::ip(server.address)?, MacAddr([0; 6])))).collect();
-    forward(service, &pool::targets(service.backends.as_ref()?, servers), &Hosts::default(), &reached)
+    forward(all, service, &pool::targets(service.backends.as_ref()?, servers), &Hosts::default(), &reached)
 }
 
-/// Returns the forwarding rules for one service, or `None` if nftables is not involved in forwarding it.
+/// Returns the forwarding rules for one service, or `None` if nftables is not involved in forwarding it. `all` lists
+/// the cluster's services.
 pub fn forward(
+    all: &[Service],
     service: &Service,
     targets: &[Target],
     hosts: &Hosts,
@@ -86,7 +86,8 @@ pub fn forward(
             ServerLocation::Address { address, port: target.port, masquerade: backends.snat }
         }
     };
-    let slots = |version| slots::assign(backends, targets, version, |t| place(t) != ServerLocation::Unknown);
+    let slots =
+        |version| slots::assign(all, service, targets, version, |t| place(t) != ServerLocation::Unknown);
     let server = |target: &Target| {
         let name = name(target);
         RealServer { id: server_id(target.address, target.port), at: place(target), name }
@@ -94,7 +95,11 @@ pub fn forward(
     Some(Forward {
         service: service.name.clone(),
         method,
-        by: server_affinity(backends),
+        by: match slots::affinity(backends) {
+            onemac_config::Affinity::Client => Affinity::Client,
+            onemac_config::Affinity::Network => Affinity::Network,
+            onemac_config::Affinity::ClientPort => Affinity::ClientPort,
+        },
         servers: targets.iter().map(server).collect(),
         slots4: slots(IpVersion::V4),
         slots6: slots(IpVersion::V6),
@@ -147,19 +152,6 @@ fn ipvs_forward(service: &Service, backends: &Backends, targets: &[Target]) -> O
 fn persistent_server_indices(targets: &[Target]) -> Vec<u16> {
     let keeps = |target: &Target| target.keeps_clients || target.weight.v4 > 0 || target.weight.v6 > 0;
     (0..).zip(targets).filter(|(_, target)| keeps(target)).map(|(place, _)| place).collect()
-}
-
-/// Returns the client properties that are hashed to select a server. Schedulers that ignore the client distribute
-/// individual connections.
-fn server_affinity(backends: &Backends) -> Affinity {
-    let with_port =
-        backends.flags.iter().any(|flag| matches!(flag, Flag::ShPort | Flag::MhPort | Flag::Flag2));
-    match (backends.persistence, backends.netmask, backends.scheduler) {
-        (Some(_), Some(Netmask::V4(24) | Netmask::V6(64)), _) => Affinity::Network,
-        (Some(_), _, _) => Affinity::Client,
-        (None, _, Scheduler::Mh | Scheduler::Sh) if !with_port => Affinity::Client,
-        (None, ..) => Affinity::ClientPort,
-    }
 }
 
 /// Returns the ID that connections use to refer to a server. It is stable across restarts and ranges from 1 to 2^31 -
@@ -229,7 +221,7 @@ mod tests {
             let mut servers = pool::configured(backends);
             ill.into_iter().for_each(|ill| servers[ill].healthy = false);
             let targets = pool::targets(backends, &servers);
-            forward(service, &targets, &Hosts::default(), &Neighbours::new()).unwrap().slots4
+            forward(&[], service, &targets, &Hosts::default(), &Neighbours::new()).unwrap().slots4
         };
         let all = slots(None);
         for ill in 0..3 {

@@ -18,6 +18,7 @@ pub mod forwards;
 mod handshake;
 pub mod ipvs;
 pub mod neighbours;
+mod overflow;
 mod pinned;
 pub mod saved;
 mod segment;

@@ -116,10 +116,11 @@ mod tests {
         );
         let backends = web.backends.as_ref().unwrap();
         let mut servers = pool::configured(backends);
-        let coming = Vec::from_iter(forwards::projected(&web, &servers));
+        let coming = Vec::from_iter(forwards::projected(&[], &web, &servers));
         servers[1].healthy = false;
         let targets = pool::targets(backends, &servers);
-        let now = Vec::from_iter(forwards::forward(&web, &targets, &Hosts::default(), &Neighbours::new()));
+        let now =
+            Vec::from_iter(forwards::forward(&[], &web, &targets, &Hosts::default(), &Neighbours::new()));
         let slots = Slots { seed: 7, forwards: &now, coming: &coming, changed: &BTreeSet::new() };
         let told = (0..100)
             .filter(|port| slots.misdirects_connection(&web, &connection(*port, now[0].servers[0].id)));

@@ -99,7 +99,13 @@ impl SavedState {
         neighbours.extend(found);
         let of = |service: &onemac_config::Service| {
             let backends = service.backends.as_ref()?;
-            forwards::forward(service, &pool::targets(backends, &self.servers(service)), hosts, &neighbours)
+            forwards::forward(
+                &config.services,
+                service,
+                &pool::targets(backends, &self.servers(service)),
+                hosts,
+                &neighbours,
+            )
         };
         config.services.iter().filter_map(of).collect()
     }

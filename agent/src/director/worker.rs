@@ -22,6 +22,7 @@ use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver, UnboundedSender, ch
 use super::connections::ConnectionCounts;
 use super::ipvs::{self, Table};
 use super::neighbours::{NeighbourMonitor, WatchedServers};
+use super::overflow::OverflowReader;
 use super::pinned::{self, Slots};
 use super::pool::{self, Key, health_check_for};
 use super::saved::SavedState;
@@ -150,6 +151,7 @@ impl Worker {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (counts, mut found) = unbounded_channel::<(ConnectionCounts, Time, Duration)>();
+        let (mut overflow, mut full_percent) = (OverflowReader::default(), 0);
         let (mut last, mut counts_at_once) = (None, false);
         let (tests, mut tested) = unbounded_channel::<Vec<(Key, bool)>>();
         let (mut asked, mut rests_until) = (Time::default(), Time::default());
@@ -178,7 +180,8 @@ impl Worker {
                 },
                 Some((found, at, worked)) = found.recv() => {
                     self.selector.meters.update(at, &found.traffic);
-                    self.table.warn_of_full_maps(found.full_percent);
+                    full_percent = found.full_percent;
+                    self.warn_of_full_maps(full_percent);
                     self.outbox.extend(self.pinned_reports.messages(clock::now(), found.pinned));
                     (self.selector.connections, counted) = (found.live, Some((clock::now(), worked)));
                 }
@@ -189,6 +192,10 @@ impl Worker {
                 _ = tick.tick() => {}
             }
             let now = clock::now();
+            if let Some(packets) = overflow.poll(now, &self.forwarded).await {
+                self.selector.overflow.record(now, packets);
+                self.warn_of_full_maps(full_percent);
+            }
             let direct = self.selector.on_segment();
             if now >= looked + NEIGHBOUR_REFRESH_INTERVAL
                 || !direct.is_subset(&self.watch.reachability.responding)
@@ -240,6 +247,11 @@ impl Worker {
         }
     }
 
+    fn warn_of_full_maps(&self, counted_percent: u64) {
+        let is_full = self.selector.overflow.is_full(clock::now());
+        self.table.warn_of_full_maps(if is_full { 100 } else { counted_percent });
+    }
+
     /// Evaluates the servers and updates the rules. Returns whether a server has become unhealthy or any slots have
     /// changed.
     fn decide(&mut self, now: Time) -> bool {
@@ -249,7 +261,9 @@ impl Worker {
         let Selector { services, hosts, .. } = &self.selector;
         let targets = || services.iter().filter_map(|it| Some((it, selection.targets.get(&it.name)?)));
         let forwards: Vec<Forward> = targets()
-            .filter_map(|(service, targets)| forwards::forward(service, targets, hosts, &reachability.known))
+            .filter_map(|(service, targets)| {
+                forwards::forward(services, service, targets, hosts, &reachability.known)
+            })
             .collect();
         self.virtual_services = targets()
             .flat_map(|(service, targets)| virtual_services::for_targets(&self.vips, service, targets))
@@ -366,6 +380,7 @@ impl Worker {
     /// Counts each server's connections on another thread. The result includes the start time and the CPU time used.
     fn count(&self, done: UnboundedSender<(ConnectionCounts, Time, Duration)>) {
         let vips = self.vips.clone();
+        let all = self.selector.services.clone();
         let with_servers = |service: &Service| (service.clone(), self.selector.servers(service));
         let services: Vec<_> = self.selector.services.iter().map(with_servers).collect();
         let (ill, gone) = (self.selection.unhealthy_servers.clone(), self.selection.down.clone());
@@ -383,7 +398,7 @@ impl Worker {
                 tracing::debug!("cannot count the connections to real servers: {error}");
             };
             let coming =
-                services.iter().filter_map(|(service, servers)| forwards::projected(service, servers));
+                services.iter().filter_map(|(service, servers)| forwards::projected(&all, service, servers));
             let slots =
                 Slots { seed, forwards: &forwarded, coming: &coming.collect::<Vec<_>>(), changed: &changed };
             let counted = connections::count(&services, &vips, &slots).inspect_err(|error| failed(error));

@@ -95,6 +95,8 @@ impl Forward {
             connections: opening.iter().map(|counter| counter.packets).sum(),
             packets: Some(all().map(|counter| counter.packets).sum()),
             bytes: Some(all().map(|counter| counter.bytes).sum()),
+            // Only packets that could not be stored reach the last rule of these chains.
+            overflowed: others.iter().filter_map(|chain| chain.last()).map(|counter| counter.packets).sum(),
         })
     }
 

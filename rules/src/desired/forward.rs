@@ -127,6 +127,8 @@ pub struct ServerTraffic {
     pub packets: Option<u64>,
     /// Total size of those packets in bytes, excluding link-layer headers.
     pub bytes: Option<u64>,
+    /// Number of TCP packets whose connection did not fit in the connection maps. Always 0 with [`Forwarding::Nat`].
+    pub overflowed: u64,
 }
 
 impl DesiredState {

@@ -223,7 +223,7 @@ impl Forward {
     pub(super) fn nat_traffic(&self, server: &RealServer, counters: &Counters) -> Option<ServerTraffic> {
         let counters = counters.get(&self.server_chain(server))?;
         let connections = counters.iter().map(|counter| counter.packets).sum();
-        Some(ServerTraffic { connections, packets: None, bytes: None })
+        Some(ServerTraffic { connections, packets: None, bytes: None, overflowed: 0 })
     }
 }
 
