@@ -1,14 +1,16 @@
 //! Tests that connections in director mode survive changes to the real servers, even when combined with other faults.
 
 use std::collections::BTreeSet;
+use std::fs::{self, Permissions};
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpStream};
+use std::os::unix::fs::PermissionsExt;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::frames::{Injector, mac};
-use onemac_test_env::{Lab, Plan, RealServer, Server, addr, client_v4, client_v6, connect_from};
+use onemac_test_env::{Lab, Plan, RealServer, Server, addr, client_v4, client_v6, connect_from, has_warning};
 use onemac_testkit::frames::{ACK, ethernet_ip, tcp_packet};
 use socket2::SockRef;
 
@@ -58,9 +60,20 @@ fn service(port: u16, keys: &str, servers: &[&str]) -> String {
 }
 
 /// Starts directors for the given services, and real servers that listen on [`PORT`] and the next port.
-fn start(mut plan: Plan, services: &[String], machines: u8) -> Result<(Lab, Vec<RealServer>, Vec<Server>)> {
+fn start(plan: Plan, services: &[String], machines: u8) -> Result<(Lab, Vec<RealServer>, Vec<Server>)> {
+    start_with(plan, services, machines, |_| Ok(()))
+}
+
+/// Like [`start`], but calls `prepare` before anything runs in the lab.
+fn start_with(
+    mut plan: Plan,
+    services: &[String],
+    machines: u8,
+    prepare: impl FnOnce(&Lab) -> Result<()>,
+) -> Result<(Lab, Vec<RealServer>, Vec<Server>)> {
     plan.config.more = format!("services:\n{}", services.concat());
     let lab = Lab::build(&plan)?;
+    prepare(&lab)?;
     let plug = if plan.gossip_network { RealServer::start_behind_directors } else { RealServer::start };
     let machines = (1..=machines).map(|n| plug(&lab, n)).collect::<Result<Vec<_>>>()?;
     if !plan.gossip_network {
@@ -257,29 +270,82 @@ fn nat_redirects_pending_connections_when_server_fails() -> Result<()> {
     })
 }
 
-/// A server is drained after other connections have filled the first connection map.
+/// Makes h1 see a machine with little memory, so that its two connection maps have the minimum size.
+fn limit_memory(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    let (meminfo, wrapper) = (host.dir().join("meminfo"), host.dir().join("wrapper"));
+    fs::write(&meminfo, "MemTotal: 1048576 kB\n")?;
+    let script = format!(
+        "#!/bin/sh\nexec unshare --mount sh -c 'mount --bind \"$0\" /proc/meminfo && exec \"$@\"' '{}' '{}' \"$@\"\n",
+        meminfo.display(),
+        host.binary_path()?.display()
+    );
+    fs::write(&wrapper, script)?;
+    fs::set_permissions(&wrapper, Permissions::from_mode(0o755))?;
+    host.install_binary(&wrapper)
+}
+
+/// Servers are drained after other connections have filled the first connection map, and then the second one too.
 #[test]
 #[ignore = "needs root"]
-fn connections_beyond_the_first_map_survive_a_drain() -> Result<()> {
-    const FIRST_MAP: u32 = 131_072;
-    let services = [service(PORT, "method: direct", &ON_LAN)];
-    let (lab, machines, _servers) = start(Plan::hosts(1).lease("5s"), &services, 2)?;
+fn drain_keeps_connections_beyond_the_first_map_and_is_refused_when_both_are_full() -> Result<()> {
+    const MAP: u32 = 131_072;
+    let servers = [ON_LAN[0], ON_LAN[1], "192.0.2.153"];
+    let services = [service(PORT, "method: direct", &servers).replace("500ms", "3s")];
+    let (lab, machines, _servers) = start_with(Plan::hosts(1).lease("5s"), &services, 3, limit_memory)?;
     // The filler clients do not exist, so the servers must not reply to them.
     let deaf =
         "table ip deaf { chain in { type filter hook input priority 0; ip saddr 198.19.0.0/16 drop; }; }";
     machines.iter().try_for_each(|machine| machine.netns().run("nft", &[deaf]).map(drop))?;
-    connect(&lab, &client_v4(20), PORT, 2)?;
-    let wire = Injector::open(lab.switch().netns(), &lab.host(1).port())?;
-    for n in 0..FIRST_MAP {
-        let client = (Ipv4Addr::new(198, 19, 0, n as u8), 1024 + (n >> 8) as u16);
-        let packet = tcp_packet(client.into(), (addr::VIP4, PORT).into(), ACK, &[]);
-        let frame = ethernet_ip(mac(addr::CLUSTER_MAC), mac(addr::ROUTER_MAC), &packet);
-        // A connection gets the long timeout only after its second segment.
-        (0..2).try_for_each(|_| wire.send(&frame))?;
-    }
-    let mut readers = connect(&lab, &client_v4(60), PORT, 2)?;
+    connect(&lab, &client_v4(40), PORT, 3)?;
+    let (wire, mut sent) = (Injector::open(lab.switch().netns(), &lab.host(1).port())?, 0..);
+    let mut fill = |connections: u32| {
+        sent.by_ref().take(connections as usize).try_for_each(|n: u32| {
+            let client = (Ipv4Addr::new(198, 19, 0, n as u8), 1024 + (n >> 8) as u16);
+            let packet = tcp_packet(client.into(), (addr::VIP4, PORT).into(), ACK, &[]);
+            let frame = ethernet_ip(mac(addr::CLUSTER_MAC), mac(addr::ROUTER_MAC), &packet);
+            // A connection gets the long timeout only after its second segment.
+            (0..2).try_for_each(|_| wire.send(&frame))
+        })
+    };
+    fill(MAP)?;
+    let mut readers = connect(&lab, &client_v4(60), PORT, 3)?;
     wait_for_map_entry(&lab, 1, "netdev", "more_connections4")?;
-    drain(&lab, ON_LAN[0], PORT)?;
-    connect(&lab, &client_v4(60), PORT, 1)?;
+    drain(&lab, servers[0], PORT)?;
+    connect(&lab, &client_v4(60), PORT, 2)?;
+    fetch_all(&mut readers, 10)?;
+
+    fill(MAP)?;
+    lab.wait_until("commands to warn of the full table", PATIENCE, || {
+        fill(2000)?;
+        let unchanged = lab.host(1).onemac(&["backend", "weight", servers[1], "1"])?;
+        Ok(unchanged.stdout.contains("connection table is full"))
+    })?;
+    ensure!(has_warning(&lab.host(1).status()?, "connection table"), "status does not warn");
+    readers.extend(connect(&lab, &client_v4(60), PORT, 2)?);
+    let refused = lab.host(1).onemac(&["backend", "drain", servers[1]])?;
+    ensure!(refused.code == 1 && refused.stderr.contains("connection table is full"), "{refused:?}");
     fetch_all(&mut readers, 10)
+}
+
+/// The two services translate to different ports of the same machines, as HTTP and HTTPS usually do.
+#[test]
+#[ignore = "needs root"]
+fn linked_nat_services_send_a_client_to_the_same_machine() -> Result<()> {
+    let translated = |port: u16, to: u16, keys: &str| {
+        let service = service(port, "method: nat, snat: true", &ON_LAN);
+        service
+            .replace("\" }", &format!("\", port: {to} }}"))
+            .replace("backends:", &format!("{keys}backends:"))
+    };
+    let services = [translated(80, PORT, ""), translated(443, PORT + 1, "follows: to-80, ")];
+    let (lab, _machines, _servers) = start(Plan::hosts(2).lease("3s"), &services, 2)?;
+    // Retry, because a director may not have checked all servers yet.
+    lab.wait_until("every client to have one machine", PATIENCE, || {
+        let (http, https) = (connect(&lab, &client_v4(60), 80, 2)?, connect(&lab, &client_v4(60), 443, 2)?);
+        let same = http.iter().zip(&https).filter(|(http, https)| http.server == https.server).count();
+        ensure!(same == http.len(), "only {same} of {} clients have one machine", http.len());
+        Ok(true)
+    })
+    .map(drop)
 }
