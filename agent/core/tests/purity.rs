@@ -59,7 +59,7 @@ fn core_has_no_io_dependencies() {
 fn core_is_no_std_without_std_features() {
     let lib = include_str!("../src/lib.rs");
     assert!(lib.contains("\n#![no_std]\n") && lib.contains("\n#![forbid(unsafe_code)]\n"));
-    for (file, text) in sources() {
+    for (file, text) in sources(env!("CARGO_MANIFEST_DIR").as_ref()) {
         let tests = file.ends_with("tests.rs");
         assert!(tests || !text.contains("extern crate std"), "{file} brings std back");
     }
@@ -68,7 +68,43 @@ fn core_is_no_std_without_std_features() {
     assert!(!dependencies.contains("\"std\""), "a dependency of the core is asked for its std feature");
 }
 
-fn sources() -> Vec<(String, String)> {
+/// These crates use std for collections and addresses, so their sources and direct dependencies are checked instead.
+#[test]
+fn decisions_and_director_use_no_io() {
+    let libraries = ["blake3", "postcard", "serde", "onemac-config", "onemac-core", "onemac-decisions"];
+    let impure = [
+        "std::{",
+        "std::env",
+        "std::fs",
+        "std::io",
+        "std::os",
+        "std::process",
+        "std::thread",
+        "Instant",
+        "SystemTime",
+        "TcpListener",
+        "TcpStream",
+        "UdpSocket",
+        "ToSocketAddrs",
+        "RandomState",
+        "println!",
+    ];
+    for name in ["decisions", "director"] {
+        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name);
+        let manifest = std::fs::read_to_string(root.join("Cargo.toml")).unwrap();
+        let section = manifest.split_once("\n[dependencies]\n").unwrap().1.lines();
+        for line in section.take_while(|line| !line.starts_with('[')).filter(|line| !line.starts_with('#')) {
+            let library = line.split(['.', ' ']).next().unwrap();
+            assert!(library.is_empty() || libraries.contains(&library), "{name} depends on {library}");
+        }
+        for (file, text) in sources(&root).iter().filter(|(file, _)| !file.ends_with("tests.rs")) {
+            let found = impure.iter().find(|word| text.contains(*word));
+            assert_eq!(found, None, "{file} may use I/O, a clock or randomness");
+        }
+    }
+}
+
+fn sources(root: &std::path::Path) -> Vec<(String, String)> {
     fn walk(dir: &std::path::Path, found: &mut Vec<(String, String)>) {
         for entry in std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().path()) {
             if entry.is_dir() {
@@ -79,7 +115,7 @@ fn sources() -> Vec<(String, String)> {
         }
     }
     let mut found = Vec::new();
-    walk(&std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut found);
+    walk(&root.join("src"), &mut found);
     assert!(found.len() > 8);
     found
 }
