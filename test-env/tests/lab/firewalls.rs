@@ -13,6 +13,8 @@ use onemac_test_env::{
     neighbour_v4, neighbour_v6, poll_until, query_udp,
 };
 
+use crate::host_setup::ufw_files;
+
 const PATIENCE: Duration = Duration::from_secs(20);
 const SSH: u16 = 22;
 
@@ -121,13 +123,7 @@ struct Ufw(PrivateDirs);
 
 impl Firewall for Ufw {
     fn close(host: &Host) -> Result<Self> {
-        let files = PrivateDirs::new(host, &["/etc/ufw", "/etc/default", "/run"])?;
-        files.copy(&["/etc/default/ufw"], "/etc/default")?;
-        files.copy(&["/etc/ufw/sysctl.conf", "/usr/share/ufw/ufw.conf"], "/etc/ufw")?;
-        for rules in ["before", "before6", "user", "user6", "after", "after6"] {
-            files.copy(&[&format!("/usr/share/ufw/iptables/{rules}.rules")], "/etc/ufw")?;
-        }
-        std::fs::create_dir_all(files.real_path("/etc/ufw/applications.d"))?;
+        let files = ufw_files(host)?;
         for command in [
             "default deny incoming",
             "allow ssh",

@@ -5,7 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, Netns, Plan, addr, query_udp};
+use onemac_test_env::{Host, Lab, Plan, addr, query_udp};
+
+use crate::host_setup::routed_container;
 
 const PATIENCE: Duration = Duration::from_secs(40);
 const SHARED: u16 = 9000;
@@ -189,12 +191,7 @@ fn local_clients_keep_routes_and_reach_single_writer() -> Result<()> {
     // serving it.
     let mut containers = Vec::new();
     for host in lab.hosts() {
-        let container = Netns::create(&format!("{}c{}", lab.prefix(), host.name()))?;
-        host.netns().ip(&format!(
-            "link add c0 type veth peer name eth0 netns {}\nlink set c0 up\naddr add 10.99.0.1/30 dev c0",
-            container.name()
-        ))?;
-        container.ip("link set eth0 up\naddr add 10.99.0.2/30 dev eth0\nroute add default via 10.99.0.1")?;
+        let container = routed_container(&lab, host)?;
         containers.push((host.name(), container));
     }
     let containers_reach = |port: u16, hosts: &[&str]| {

@@ -23,6 +23,7 @@ mod gateway;
 mod guests;
 mod harness;
 mod health;
+mod host_setup;
 mod interfaces;
 mod interference;
 mod lease;

@@ -7,6 +7,7 @@ use onemac_test_env::{Host, Lab, Netns, Plan, Server, client_v4, query_udp};
 
 use super::software::KUBE_PROXY;
 use super::support::*;
+use crate::host_setup::routed_container;
 
 const STATEFUL_FIREWALL: &str = "table inet firewall { chain input { type filter hook input priority filter;
     meta l4proto { icmp, ipv6-icmp } accept; ct state invalid drop; }; }";
@@ -93,12 +94,7 @@ fn published_port_is_served_by_one_host() -> Result<()> {
         bridged(two_host_plan("{ name: app, ports: [9000], protocols: [tcp, udp], track: always }"), "1")?;
     let mut servers = Vec::new();
     for host in lab.hosts() {
-        let container = Netns::create(&format!("{}c{}", lab.prefix(), host.name()))?;
-        host.netns().ip(&format!(
-            "link add c0 type veth peer name eth0 netns {}\nlink set c0 up\naddr add 10.99.0.1/30 dev c0",
-            container.name()
-        ))?;
-        container.ip("link set eth0 up\naddr add 10.99.0.2/30 dev eth0\nroute add default via 10.99.0.1")?;
+        let container = routed_container(&lab, host)?;
         host.netns().sysctl(&[("net.ipv4.ip_forward", "1")])?;
         let publish = "table ip published { chain prerouting { type nat hook prerouting priority dstnat;
             fib daddr type local meta l4proto { tcp, udp } th dport 9000 dnat to 10.99.0.2; }; }";

@@ -1,9 +1,10 @@
 //! Helpers that run third-party software on lab hosts.
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Lab, Netns, PrivateDirs, Process, addr};
+use onemac_test_env::{Host, Lab, Netns, Process, addr};
 
 use super::support::{PATIENCE, shell};
+use crate::host_setup::ufw_files;
 
 /// The port that [`podman`] publishes.
 pub const PUBLISHED: u16 = 9100;
@@ -82,13 +83,7 @@ pub fn podman(lab: &Lab, host: &Host) -> Result<Process> {
 /// Enables ufw with Debian's default files, and opens the given ports, the gossip port and the container's published
 /// port.
 pub fn ufw(host: &Host, ports: &[u16]) -> Result<()> {
-    let files = PrivateDirs::new(host, &["/etc/ufw", "/etc/default", "/run"])?;
-    files.copy(&["/etc/default/ufw"], "/etc/default")?;
-    files.copy(&["/etc/ufw/sysctl.conf", "/usr/share/ufw/ufw.conf"], "/etc/ufw")?;
-    for rules in ["before", "before6", "user", "user6", "after", "after6"] {
-        files.copy(&[&format!("/usr/share/ufw/iptables/{rules}.rules")], "/etc/ufw")?;
-    }
-    std::fs::create_dir_all(files.real_path("/etc/ufw/applications.d"))?;
+    let files = ufw_files(host)?;
     for port in ports.iter().chain(&[7946]) {
         files.run("ufw", &["allow", &port.to_string()])?;
     }
