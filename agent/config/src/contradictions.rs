@@ -32,6 +32,22 @@ const TABLE: &[Row] = &[
         "`default` also answers ARP and neighbour solicitations for the VIPs, so it cannot be `silent`; use `all_failed: serve`",
     ),
     (
+        |d| services(d, "role_hooks", |s| !s.role_hooks.is_empty() && s.mode != Mode::Single),
+        "hosts only have roles in an active/standby service; use `mode: single`, or remove the key",
+    ),
+    (
+        |d| {
+            services(d, "check.role", |s| {
+                s.has_role_check() && (s.mode != Mode::Single || s.backends.is_some())
+            })
+        },
+        "a role check selects the one host that serves by itself; use `mode: single` without `backends`, or remove the key",
+    ),
+    (
+        |d| services(d, "all_failed", |s| s.has_role_check() && s.all_failed == AllFailed::Serve),
+        "a standby would serve whenever no host passes the role check; remove the key, or remove `role` from the check",
+    ),
+    (
         |d| {
             services(d, "preempt_delay", |s| {
                 s.preempt_delay.is_some() && (s.all_failed == AllFailed::Silent || s.backends.is_some())

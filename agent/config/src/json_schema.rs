@@ -7,10 +7,11 @@ use serde_json::{Map, Value, json};
 
 use crate::keywords::{
     Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless, Protocol, Rcode,
-    RecordType, Scheduler, Track, TunnelType, Xdp,
+    RecordType, Role, Scheduler, Track, TunnelType, Xdp,
 };
 use crate::limits::{
-    MAX_HOSTS, MAX_PORTS, MAX_SERVERS, MAX_SERVICES, MAX_SLICES, MAX_VIPS, MAX_WEIGHT, MIN_SLICES,
+    MAX_HOSTS, MAX_PORTS, MAX_ROLE_HOOKS, MAX_SERVERS, MAX_SERVICES, MAX_SLICES, MAX_TRACKED_INTERFACES,
+    MAX_VIPS, MAX_WEIGHT, MIN_SLICES,
 };
 use crate::read::{CHECK_TYPE_KEYS, CheckType};
 use crate::schema::{self, Section};
@@ -90,8 +91,19 @@ fn service(key: &str) -> Option<Value> {
         "track" => keyword::<Track>(),
         "vips" => list(text(), 1, MAX_VIPS),
         "all_failed" => keyword::<AllFailed>(),
+        "track_interfaces" => list(text(), 1, MAX_TRACKED_INTERFACES),
+        "role_hooks" => list(object(&schema::ROLE_HOOK, role_hook), 1, MAX_ROLE_HOOKS),
         "check" => check_reference(),
         "backends" => object(&schema::BACKENDS, backends),
+        _ => return None,
+    })
+}
+
+fn role_hook(key: &str) -> Option<Value> {
+    Some(match key {
+        "when" => list(keyword::<Role>(), 1, Role::ALL.len()),
+        "command" => command(),
+        "timeout" => duration(),
         _ => return None,
     })
 }
@@ -107,7 +119,7 @@ fn check() -> Value {
             }
             "record" => keyword::<RecordType>(),
             "rcode" => keyword::<Rcode>(),
-            "verify" | "feedback" => boolean(),
+            "verify" | "feedback" | "role" => boolean(),
             "command" => command(),
             "interval" | "timeout" => duration(),
             "fall" | "rise" => integer(1, 100_u8),

@@ -91,6 +91,18 @@ keywords! {
         Silent = "silent",
     }
 
+    /// The role of a host in a service with `mode: single`.
+    Role {
+        /// The host serves the clients.
+        Active = "active",
+        /// The host does not serve, and nothing is wrong with it.
+        Standby = "standby",
+        /// The host does not serve, and cannot: its health check fails, or it has lost a link.
+        Fault = "fault",
+        /// The host does not serve, and its agent is stopping.
+        Stopped = "stopped",
+    }
+
     /// The encapsulation used to tunnel packets to a real server.
     TunnelType {
         /// IP in IP.

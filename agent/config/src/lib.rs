@@ -43,13 +43,13 @@ pub use ineffective_keys::IneffectiveKey;
 pub use json_schema::json_schema;
 pub use keywords::{
     Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless, Protocol, Rcode,
-    RecordType, Scheduler, Track, TunnelType, Xdp,
+    RecordType, Role, Scheduler, Track, TunnelType, Xdp,
 };
 pub use limits::*;
 pub use mac::{MacAddr, MacParseError};
 pub use model::{
     Backends, Check, CheckKind, ClientCertificate, ClusterConfig, ConnectionSync, Gateway, Host,
-    IpvsTimeouts, Metrics, Netmask, PortRange, Quorum, Server, ServerAddress, Service, ServiceHost,
+    IpvsTimeouts, Metrics, Netmask, PortRange, Quorum, RoleHook, Server, ServerAddress, Service, ServiceHost,
     SorryServer, Timing, TlsOptions, Tunnel,
 };
 pub use notes::Note;

@@ -24,6 +24,10 @@ pub const MAX_WEIGHT: u8 = 100;
 pub const MAX_SERVICES: usize = 64;
 /// Maximum number of entries in a service's `ports`.
 pub const MAX_PORTS: usize = 64;
+/// Maximum number of entries in a service's `role_hooks`.
+pub const MAX_ROLE_HOOKS: usize = 64;
+/// Maximum number of entries in a service's `track_interfaces`.
+pub const MAX_TRACKED_INTERFACES: usize = 64;
 /// Maximum number of real servers per service.
 pub const MAX_SERVERS: usize = 256;
 /// The interface that the agent creates on each host to hold the VIPs. A host cannot use this name for its `interface`.

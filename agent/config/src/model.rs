@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::bytes::BytePattern;
 use crate::keywords::{
     Affinity, AllFailed, Engine, Flag, Link, Method, Mode, Partition, Portless, Protocol, Rcode, RecordType,
-    Scheduler, Track, Xdp,
+    Role, Scheduler, Track, Xdp,
 };
 use crate::mac::MacAddr;
 
@@ -210,6 +210,10 @@ pub struct Service {
     pub all_failed: AllFailed,
     /// The health check for the server that runs on each host.
     pub check: Option<Check>,
+    /// Interfaces whose link must be up for a host to count as healthy for this service.
+    pub track_interfaces: Vec<String>,
+    /// With [`Mode::Single`], the commands that a host runs when its role changes, in order.
+    pub role_hooks: Vec<RoleHook>,
     /// Real servers in director mode.
     pub backends: Option<Backends>,
 }
@@ -223,6 +227,12 @@ impl Service {
             && [Protocol::Tcp, Protocol::Udp].iter().all(|protocol| self.protocols.contains(protocol))
             && self.backends.is_none()
             && self.affinity != Affinity::ClientPort
+    }
+
+    /// Whether the service's check tests for the primary role.
+    #[must_use]
+    pub fn has_role_check(&self) -> bool {
+        self.check.as_ref().is_some_and(|check| check.role)
     }
 
     /// Returns the port on which to probe the service's servers: the check's port if it belongs to the service, or else
@@ -258,9 +268,29 @@ impl Default for Service {
             vips: Vec::new(),
             all_failed: AllFailed::Serve,
             check: None,
+            track_interfaces: Vec::new(),
+            role_hooks: Vec::new(),
             backends: None,
         }
     }
+}
+
+/// A command that a host runs when it takes on a role.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct RoleHook {
+    /// The roles that trigger the command, sorted.
+    pub when: Vec<Role>,
+    /// The command and its arguments; the first is an absolute path.
+    pub command: Vec<String>,
+    /// The user to run the command as, by name or UID, or `None` for the agent's own user.
+    pub user: Option<String>,
+    /// Time after which the command is killed, 100 ms to 10 min.
+    pub timeout: Duration,
+}
+
+impl RoleHook {
+    /// The default `timeout`.
+    pub const TIMEOUT: Duration = Duration::from_secs(60);
 }
 
 /// A host that may serve a service.
@@ -293,6 +323,8 @@ pub struct Check {
     /// Whether the response starts with a percentage (0 to 100) by which to scale the real server's weight. Only valid
     /// for real servers, with [`CheckKind::Http`] or [`CheckKind::Exec`].
     pub feedback: bool,
+    /// Whether the check tests for the primary role, so that a host that fails it is a standby rather than unhealthy.
+    pub role: bool,
 }
 
 /// The type of a health check. Each variant describes when an attempt succeeds.

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::keywords::{Mode, Partition};
+use crate::keywords::{AllFailed, Mode, Partition, Role};
 use crate::model::{CheckKind, ClusterConfig, PortRange, Service};
 
 /// A warning and its suggested fix.
@@ -29,6 +29,11 @@ const DATABASES: [(u16, &str); 6] = [
 const MAX_TESTED_SLICES: u32 = 64 * 1024;
 const MAX_TESTED_SERVERS: usize = 640;
 
+fn database(service: &Service) -> Option<&'static str> {
+    let has = |(port, _): &&(u16, &str)| service.ports.contains(&PortRange::single(*port));
+    DATABASES.iter().find(has).map(|(_, name)| *name)
+}
+
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}; {}", self.what, self.advice)
@@ -46,6 +51,8 @@ impl ClusterConfig {
         companions
             .chain(self.two_host_majority())
             .chain(self.writers())
+            .chain(self.writable_replicas())
+            .chain(self.incomplete_role_hooks())
             .chain(self.unchecked())
             .chain(self.unprivileged_signals())
             .chain(self.unchecked_uplink())
@@ -93,8 +100,7 @@ impl ClusterConfig {
     /// Warns about single-writer databases, recognised by their well-known ports, that could end up with two writers.
     fn writers(&self) -> impl Iterator<Item = Note> {
         let writer = |service: &Service| {
-            let has = |(port, _): &&(u16, &str)| service.ports.contains(&PortRange::single(*port));
-            let (_, name) = DATABASES.iter().find(has)?;
+            let name = database(service)?;
             let keeps =
                 service.mode == Mode::Single && !service.cut_connections && service.backends.is_none();
             (keeps && self.hosts.len() > 1).then(|| Note {
@@ -106,6 +112,40 @@ impl ClusterConfig {
             })
         };
         self.services.iter().filter_map(writer)
+    }
+
+    /// With `all_failed: serve`, a check that passes only on the primary sends clients to a replica once it fails there.
+    fn writable_replicas(&self) -> impl Iterator<Item = Note> {
+        let at_risk = |service: &&Service| {
+            // A connection test cannot tell a primary from a replica.
+            let can_select = service.check.as_ref().is_some_and(|check| check.kind != CheckKind::Tcp);
+            can_select
+                && service.mode == Mode::Single
+                && service.all_failed == AllFailed::Serve
+                && service.backends.is_none()
+        };
+        self.services.iter().filter(at_risk).filter(|_| self.hosts.len() > 1).filter_map(|service| {
+            Some(Note {
+                what: format!(
+                    "service {}: if its check fails on every host, {} clients may be sent to a read-only replica",
+                    service.name,
+                    database(service)?
+                ),
+                advice: "if the check passes only on the primary, add `role: true` to it; otherwise set `all_failed: silent`".into(),
+            })
+        })
+    }
+
+    /// A host can go from `active` straight to `fault` or `stopped`, which is easy to overlook.
+    fn incomplete_role_hooks(&self) -> impl Iterator<Item = Note> {
+        self.services.iter().filter_map(|service| {
+            let has = |role: &Role| service.role_hooks.iter().any(|hook| hook.when.contains(role));
+            let missing = [Role::Fault, Role::Stopped].into_iter().find(|role| !has(role))?;
+            has(&Role::Standby).then(|| Note {
+                what: format!("service {}: no role hook runs when the active host's role changes to `{missing}`", service.name),
+                advice: "use `when: [standby, fault, stopped]` for a hook that must run whenever the host stops serving".into(),
+            })
+        })
     }
 
     /// `killall -0` is a common check in keepalived, but only root may signal the process of another user.
@@ -127,7 +167,13 @@ impl ClusterConfig {
 
     /// Warns about a router without a health check, which would keep accepting clients after losing its uplink.
     fn unchecked_uplink(&self) -> Option<Note> {
-        let is_checked = self.service("default").is_some_and(|service| service.check.is_some());
+        let is_checked = self.service("default").is_some_and(|service| {
+            let leader = service.follows.as_ref().and_then(|name| self.service(name));
+            leader
+                .into_iter()
+                .chain([service])
+                .any(|it| it.check.is_some() || !it.track_interfaces.is_empty())
+        });
         (self.router && !is_checked && self.hosts.len() > 1).then(|| Note {
             what: "router: if a host loses its uplink, there is no failover and its clients cannot reach other networks".into(),
             advice: "give the service `default` a `check` that probes an upstream address, such as `{ type: exec, command: [/usr/bin/ping, -c1, \

@@ -8,8 +8,8 @@ use std::ops::RangeInclusive;
 use crate::duration;
 use crate::keywords::{Affinity, AllFailed, Rcode, RecordType, Track, Xdp};
 use crate::model::{
-    Backends, Check, CheckKind, ClusterConfig, Gateway, Host, IpvsTimeouts, Netmask, Quorum, Server,
-    ServerAddress, Service, ServiceHost, SorryServer, TlsOptions, Tunnel,
+    Backends, Check, CheckKind, ClusterConfig, Gateway, Host, IpvsTimeouts, Netmask, Quorum, RoleHook,
+    Server, ServerAddress, Service, ServiceHost, SorryServer, TlsOptions, Tunnel,
 };
 use crate::read::{ipv4_netmask, print_range};
 
@@ -131,6 +131,15 @@ impl Out {
         if let Some(check) = &service.check {
             self.line(4, "check", inline(check));
         }
+        if !service.track_interfaces.is_empty() {
+            self.line(4, "track_interfaces", words(&service.track_interfaces));
+        }
+        if !service.role_hooks.is_empty() {
+            self.open(4, "role_hooks");
+        }
+        for hook in &service.role_hooks {
+            let _ = writeln!(self.0, "      - {}", role_hook(hook));
+        }
         if let Some(backends) = &service.backends {
             self.backends(backends);
         }
@@ -207,6 +216,15 @@ fn service_host(host: &ServiceHost) -> String {
     }
 }
 
+fn role_hook(hook: &RoleHook) -> String {
+    let mut out = Flow::default();
+    out.key("when", list(hook.when.iter().map(ToString::to_string)));
+    out.key("command", words(&hook.command));
+    out.some("user", hook.user.as_deref().map(text));
+    out.key("timeout", duration::print(hook.timeout));
+    out.end()
+}
+
 fn inline(check: &Check) -> String {
     let mut out = Flow::default();
     kind(&mut out, &check.kind);
@@ -216,6 +234,7 @@ fn inline(check: &Check) -> String {
     out.key("fall", check.fall);
     out.key("rise", check.rise);
     out.some("feedback", check.feedback.then_some(true));
+    out.some("role", check.role.then_some(true));
     out.end()
 }
 

@@ -35,7 +35,7 @@ impl Section {
 }
 
 /// All sections, used to find where a misplaced key belongs.
-pub(crate) const ALL: [&Section; 14] = [
+pub(crate) const ALL: [&Section; 15] = [
     &TOP,
     &TIMING,
     &HOST,
@@ -43,6 +43,7 @@ pub(crate) const ALL: [&Section; 14] = [
     &SYNC,
     &IPVS_TIMEOUTS,
     &SERVICE,
+    &ROLE_HOOK,
     &SERVICE_HOST,
     &CHECK,
     &BACKENDS,
@@ -197,6 +198,8 @@ pub(crate) static SERVICE: Section = Section {
         optional("vips", "a list with a subset of the top-level VIPs"),
         optional("all_failed", "`serve` or `silent`"),
         optional("check", "a mapping with at least `type`"),
+        optional("track_interfaces", "a list of interface names"),
+        optional("role_hooks", "a list of mappings with `when` and `command`"),
         optional("backends", "a mapping with at least `method` and `servers`"),
     ],
     synonyms: &[
@@ -217,7 +220,20 @@ pub(crate) static SERVICE: Section = Section {
         ("with", "follows"),
         ("same_as", "follows"),
         ("companion", "follows"),
+        ("notify_master", "role_hooks"),
+        ("notify_backup", "role_hooks"),
     ],
+};
+
+pub(crate) static ROLE_HOOK: Section = Section {
+    place: "in an entry of `role_hooks`",
+    keys: &[
+        required("when", "a list with one or more of `active`, `standby`, `fault` and `stopped`"),
+        required("command", "a list with the absolute path of an executable, followed by its arguments"),
+        optional("user", "a user name or numeric user ID"),
+        optional("timeout", "a duration from 100ms to 10m"),
+    ],
+    synonyms: &[("on", "when"), ("script", "command")],
 };
 
 pub(crate) static SERVICE_HOST: Section = Section {
@@ -263,6 +279,7 @@ pub(crate) static CHECK: Section = Section {
         optional("fall", "an integer from 1 to 100"),
         optional("rise", "an integer from 1 to 100"),
         optional("feedback", "`true` or `false`"),
+        optional("role", "`true` or `false`"),
     ],
     synonyms: &[
         ("kind", "type"),

@@ -33,7 +33,7 @@ fn ms(ms: u64) -> Duration {
 }
 
 fn check(kind: CheckKind, port: Option<u16>) -> Check {
-    Check { kind, port, interval: ms(1000), timeout: ms(500), fall: 3, rise: 2, feedback: false }
+    Check { kind, port, interval: ms(1000), timeout: ms(500), fall: 3, rise: 2, feedback: false, role: false }
 }
 
 fn dns_check(query: &str) -> CheckKind {

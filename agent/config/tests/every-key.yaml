@@ -45,6 +45,13 @@ services:
       tunnel: { type: gue, port: 6080 }
       quorum: { weight: 2, hysteresis: 1 }
       servers: [{ address: 10.0.1.1, weight: 3 }]
+  - name: db
+    ports: [5432]
+    mode: single
+    check: { type: tcp, role: true }
+    track_interfaces: [eth1]
+    role_hooks:
+      - { when: [standby, fault, stopped], command: [/usr/local/sbin/demote], user: postgres, timeout: 30s }
   - name: web
     ports: [443, 8000-8010]
     protocols: [tcp, esp]

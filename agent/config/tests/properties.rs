@@ -156,6 +156,7 @@ fn check(of_servers: bool) -> BoxedStrategy<Check> {
         any::<bool>(),
     )
         .prop_map(move |(kind, port, interval, timeout, fall, rise, feedback)| Check {
+            role: false,
             feedback: feedback
                 && of_servers
                 && matches!(kind, CheckKind::Http { .. } | CheckKind::Exec { .. }),
@@ -343,6 +344,8 @@ fn services(vips: Vec<IpAddr>) -> BoxedStrategy<Vec<Service>> {
                             affinity,
                             cut_connections: preempt && mode == Mode::Single,
                             follows: None,
+                            track_interfaces: Vec::new(),
+                            role_hooks: Vec::new(),
                             track,
                             vips,
                             all_failed,

@@ -345,6 +345,13 @@ mod tests {
             ("## `services`", "all_failed", "ports: [80]", "ports: [80], all_failed: silent"),
             ("## `services`", "track", "ports: [80]", "ports: [80], track: never"),
             ("## `services`", "check", "ports: [80]", "ports: [80], check: { type: tcp }"),
+            ("## `services`", "track_interfaces", "ports: [80]", "ports: [80], track_interfaces: [eth1]"),
+            (
+                "## `services`",
+                "role_hooks",
+                "ports: [80]",
+                "ports: [80], mode: single, role_hooks: [{ when: [active], command: [/bin/true] }]",
+            ),
             ("## `services`", "backends", "192.0.2.21", "192.0.2.22"),
         ];
         let text = "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nlink: unicast\ntiming: { lease: 800ms }\n\

@@ -23,7 +23,7 @@ fn clock() -> Time {
 
 fn job(service: &str, kind: CheckKind, port: u16, interval_ms: u64, timeout_ms: u64) -> Job {
     let (interval, timeout) = (Duration::from_millis(interval_ms), Duration::from_millis(timeout_ms));
-    let check = Check { kind, port: None, interval, timeout, fall: 3, rise: 2, feedback: false };
+    let check = Check { kind, port: None, interval, timeout, fall: 3, rise: 2, feedback: false, role: false };
     Job { service: service.to_owned(), check, target: target(port, timeout) }
 }
 

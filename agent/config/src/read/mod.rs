@@ -15,6 +15,7 @@ mod mac;
 mod metrics;
 mod name;
 mod ports;
+mod roles;
 mod servers;
 mod service_hosts;
 mod services;

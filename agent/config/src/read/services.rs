@@ -8,12 +8,12 @@ use std::time::Duration;
 use crate::fields::Fields;
 use crate::keywords::{Affinity, AllFailed, Keyword, Mode, Portless, Protocol, Track};
 use crate::limits::{MAX_SERVICES, MAX_VIPS};
-use crate::model::{PortRange, Service};
+use crate::model::{Check, PortRange, Service};
 use crate::nearest::find_within_distance;
 use crate::problem::Sink;
 use crate::read::check::CheckOwner;
 use crate::read::hosts::Hosts;
-use crate::read::{backends, backends_context, check, follows, name, optional, ports, service_hosts};
+use crate::read::{backends, backends_context, check, follows, name, optional, ports, roles, service_hosts};
 use crate::schema;
 use crate::slot::{Located, Slot};
 use crate::tree::Value;
@@ -151,9 +151,15 @@ fn service(
         }
     }
     let track = optional(fields.get("track"), Track::Auto, |slot| slot.keyword(sink));
-    let all_failed = optional(fields.get("all_failed"), AllFailed::Serve, |slot| slot.keyword(sink));
     let whose = if is_default { CheckOwner::DefaultService } else { CheckOwner::Service };
     let check = optional(fields.get("check"), None, |slot| check::read(slot, whose, sink).map(Some));
+    // A host that fails a role check must not serve, even if it is the last one.
+    let has_role_check = matches!(check, Some(Some(Check { role: true, .. })));
+    let usual = if has_role_check { AllFailed::Silent } else { AllFailed::Serve };
+    let all_failed = optional(fields.get("all_failed"), usual, |slot| slot.keyword(sink));
+    let track_interfaces =
+        optional(fields.get("track_interfaces"), Vec::new(), |slot| roles::interfaces(slot, sink));
+    let role_hooks = optional(fields.get("role_hooks"), Vec::new(), |slot| roles::hooks(slot, sink));
     let director = backends_context::Context {
         vips: context.vips,
         served: vips.as_deref().unwrap_or_default(),
@@ -178,6 +184,8 @@ fn service(
         vips: vips?,
         all_failed: all_failed?,
         check: check?,
+        track_interfaces: track_interfaces?,
+        role_hooks: role_hooks?,
         backends: backends?,
     })
 }

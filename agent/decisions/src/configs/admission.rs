@@ -200,6 +200,8 @@ enum Role<'a> {
     Check(Option<&'a String>),
     /// As the `on_event` hook, run by the agent's own user.
     Hook,
+    /// As a role hook for these roles, run by the given user or by the agent's own.
+    RoleHook(Option<&'a String>, &'a [onemac_config::Role]),
 }
 
 /// Returns all commands in a config.
@@ -214,7 +216,9 @@ fn commands(config: &ClusterConfig) -> BTreeSet<(&[String], Role<'_>)> {
         CheckKind::Exec { command, user, .. } => Some((command.as_slice(), Role::Check(user.as_ref()))),
         _ => None,
     });
+    let hooks = config.services.iter().flat_map(|service| &service.role_hooks);
     commands
+        .chain(hooks.map(|hook| (hook.command.as_slice(), Role::RoleHook(hook.user.as_ref(), &hook.when))))
         .chain([(config.on_event.as_slice(), Role::Hook)])
         .filter(|(command, _)| !command.is_empty())
         .collect()
@@ -276,7 +280,18 @@ mod tests {
         let as_root = parse(
             "services: [{ name: vpn, ports: [9], check: { type: exec, command: [/bin/true], user: root } }]\n",
         );
+        let hook = |keys: &str| {
+            parse(&format!(
+                "services: [{{ name: default, mode: single, role_hooks: [{{ command: [/bin/true], {keys} }}] }}]\n"
+            ))
+        };
+        let as_nobody = hook("when: [active], user: nobody");
         for (ours, theirs, taken) in [
+            (&none, &as_nobody, false),
+            (&check, &hook("when: [active]"), false),
+            (&as_nobody, &hook("when: [active]"), false),
+            (&as_nobody, &hook("when: [standby], user: nobody"), false),
+            (&as_nobody, &hook("when: [active], user: nobody, timeout: 5s"), true),
             (&check, &as_root, false),
             (&check, &parse("on_event: [/bin/true]\n"), false),
             (&none, &of_a_server, false),

@@ -65,7 +65,10 @@ impl Reader<'_> {
             let Some(kind) = self.kind(check, &blocks, server) else { continue };
             let (interval, timeout, fall) = self.timing(check, &blocks, (*retries, *delay));
             let port = self.port(check, server).filter(|_| !matches!(kind, CheckKind::Exec { .. }));
-            found = Some((check, Check { kind, port, interval, timeout, fall, rise: 1, feedback: false }));
+            found = Some((
+                check,
+                Check { kind, port, interval, timeout, fall, rise: 1, feedback: false, role: false },
+            ));
         }
         found.map(|(_, check)| check)
     }

@@ -240,5 +240,5 @@ pub(super) fn check(trackers: &[Tracker], source: &mut Source) -> Option<Check> 
         }
     };
     let kind = CheckKind::Exec { command, user: shared.map(|(user, _)| user.clone()) };
-    Some(Check { kind, port: None, interval, timeout, fall, rise, feedback: false })
+    Some(Check { kind, port: None, interval, timeout, fall, rise, feedback: false, role: false })
 }

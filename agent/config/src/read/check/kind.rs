@@ -377,7 +377,7 @@ fn without_port(text: &str) -> &str {
 }
 
 /// Reads a user name or UID.
-fn user(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
+pub(in crate::read) fn user(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
     let fits = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b'$');
     // The kernel treats the largest UID as "no user".

@@ -54,6 +54,7 @@ pub(super) fn read(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Optio
     let fall = count(check.get("fall"), FALL, sink);
     let rise = count(check.get("rise"), RISE, sink);
     let feedback = optional(check.get("feedback"), false, |slot| feedback(slot, whose, sink));
+    let role = optional(check.get("role"), false, |slot| role(slot, whose, sink));
     let kind = kind::read(&check, kind, sink);
     Some(Check {
         kind: kind?,
@@ -63,6 +64,7 @@ pub(super) fn read(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Optio
         fall: fall?,
         rise: rise?,
         feedback: feedback?,
+        role: role?,
     })
 }
 
@@ -93,6 +95,16 @@ fn feedback(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Option<bool>
             .hint("move the check under `backends`, or remove `feedback`");
     }
     Some(feedback)
+}
+
+fn role(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Option<bool> {
+    let role = slot.boolean(sink)?;
+    if role && whose != CheckOwner::Service {
+        slot.conflict(sink, "only applies to the check of a service with `ports`")
+            .hint("move the check to such a service, or remove `role`");
+        return None;
+    }
+    Some(role)
 }
 
 fn count(slot: Option<&Slot<'_>>, default: u8, sink: &mut Sink) -> Option<u8> {

@@ -1,0 +1,49 @@
+//! Tests the keys and the warnings of active/standby services.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+use onemac_config::{AllFailed, ClusterConfig, parse};
+
+fn database(keys: &str) -> ClusterConfig {
+    let text = format!(
+        "{{ cluster: c, secret_file: s, vips: [192.0.2.53], hosts: [
+            {{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }},
+            {{ name: b, gossip: '192.0.2.12:7946', interface: eth0 }}],
+          services: [{{ name: db, ports: [5432], mode: single, cut_connections: true, {keys} }}] }}"
+    );
+    parse("", &text).unwrap()
+}
+
+fn notes(keys: &str) -> String {
+    database(keys).notes().iter().map(ToString::to_string).collect()
+}
+
+#[test]
+fn role_check_implies_silence_when_it_fails_everywhere() {
+    assert_eq!(database("check: { type: tcp, role: true }").services[0].all_failed, AllFailed::Silent);
+}
+
+#[test]
+fn new_keys_survive_printing() {
+    let config = database(
+        "check: { type: tcp, role: true }, track_interfaces: [eth2, eth1],
+         role_hooks: [{ when: [fault, standby], command: [/bin/x, a b], user: '5', timeout: 2s }]",
+    );
+    assert_eq!(parse("", &config.to_yaml()).unwrap(), config);
+}
+
+#[test]
+fn warns_if_clients_could_be_sent_to_a_replica() {
+    assert!(notes("check: { type: exec, command: [/bin/x] }").contains("read-only replica"));
+    assert_eq!(notes("check: { type: exec, command: [/bin/x] }, all_failed: silent"), "");
+    assert_eq!(notes("check: { type: exec, command: [/bin/x], role: true }"), "");
+}
+
+#[test]
+fn warns_if_a_standby_hook_misses_a_role() {
+    let hook = |when| {
+        notes(&format!("check: {{ type: tcp }}, role_hooks: [{{ when: [{when}], command: [/bin/x] }}]"))
+    };
+    assert!(hook("standby").contains("changes to `fault`"));
+    assert_eq!([hook("standby, fault, stopped"), hook("active")], ["", ""]);
+}
