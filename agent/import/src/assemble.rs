@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use onemac_config::{
-    AllFailed, Backends, Check, Engine, MAX_SERVICES, MAX_VIPS, Method, Service, address_fault,
+    AllFailed, Backends, Check, Engine, MAX_SERVICES, MAX_VIPS, Method, RoleHook, Service, address_fault,
 };
 
 use crate::Imported;
@@ -24,6 +24,7 @@ use crate::lvs::{Target, VirtualService};
 use crate::notes::{ImportErrors, Note};
 use allocate::Taken;
 use merge::Draft;
+pub(crate) use text::is_valid_interface;
 
 /// The parsed contents of a source file, before conversion to a config.
 #[derive(Default)]
@@ -89,13 +90,22 @@ pub(crate) struct VipGroup {
     pub(crate) delay: Option<Duration>,
     /// The health check that determines whether a host may hold the VIPs.
     pub(crate) check: Option<Check>,
-    /// Whether the VIPs are still served while that check fails on every host.
+    /// The interfaces whose links a host needs in order to hold the VIPs.
+    pub(crate) links: Vec<String>,
+    /// The commands to run on role changes, each with its line.
+    pub(crate) hooks: Vec<(usize, RoleHook)>,
+    /// Whether the VIPs are still served while no host passes that check and has those links.
     pub(crate) all_failed: AllFailed,
     /// Notes about what had to be guessed for these rules. They only matter if a service uses the rules.
     pub(crate) unknown: Vec<Note>,
 }
 
 impl VipGroup {
+    /// Whether a host can lose the VIPs while it is running.
+    fn is_tracked(&self) -> bool {
+        self.check.is_some() || !self.links.is_empty()
+    }
+
     /// Whether the service uses one of these addresses. `vips` lists all VIPs of the cluster.
     fn covers(&self, service: &Service, vips: &[IpAddr]) -> bool {
         let own = if service.vips.is_empty() { vips } else { &service.vips };
@@ -171,17 +181,20 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
         services.iter().filter(|it| it.is_master_only).map(|it| it.line).collect();
     for holding in &mut held {
         let mut is_used = false;
-        for service in
-            built.iter_mut().filter(|(line, it)| master_only.contains(line) && holding.covers(it, &vips))
-        {
-            active_standby::serve_on_master(holding, &hosts, service, &mut lost);
-            is_used = true;
+        for service in built.iter_mut().filter(|(line, _)| master_only.contains(line)) {
+            if holding.covers(&service.1, &vips) {
+                active_standby::serve_on_master(holding, &hosts, service, &mut lost);
+                is_used = true;
+            }
         }
         active_standby::check_directors(holding, &vips, &mut built, &mut lost);
         // On a router, or alongside an active/standby virtual server, the remaining traffic also stays on the master.
         let keeps_rest = general.router || is_used;
         let is_balanced = |address: &mut IpAddr| by_mark || served.contains(address);
         let balanced = holding.addresses.extract_if(.., is_balanced).count();
+        if holding.addresses.is_empty() {
+            active_standby::drop_hooks(holding, &mut lost);
+        }
         if balanced > 0 && keeps_rest {
             rest.get_or_insert_with(|| holding.clone());
         } else if balanced > 0 {
@@ -197,9 +210,9 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
             "`services`: one host at a time serves each VIP, as with VRRP. For active-active, see the migration guide",
         ));
     } else if let Some(rest) = rest {
-        held.push(VipGroup { check: None, all_failed: AllFailed::Serve, ..rest });
+        held.push(VipGroup { check: None, links: Vec::new(), all_failed: AllFailed::Serve, ..rest });
     }
-    general.cuts_sessions = general.router && held.iter().any(|holding| holding.check.is_some());
+    general.cuts_sessions = general.router && held.iter().any(VipGroup::is_tracked);
     built.extend(active_standby::services(&held, &hosts, &mut taken, general.router, &mut lost));
     if let Some((line, _)) = built.get(MAX_SERVICES) {
         let what = format_args!(

@@ -12,6 +12,7 @@ mod expand;
 mod gateway;
 mod keywords;
 mod nodes;
+mod notify;
 mod real_servers;
 mod syntax;
 mod tracking;

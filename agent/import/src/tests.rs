@@ -6,6 +6,7 @@ use onemac_config::{
 use crate::{ConfigFile, Imported, Options, ipvsadm, keepalived, keepalived_cluster};
 
 mod nodes;
+mod notify;
 mod vrrp;
 
 fn faults(read: fn(&str) -> Result<Imported, crate::ImportErrors>, text: &str) -> String {

@@ -34,12 +34,15 @@ pub(super) fn merge_groups(holdings: Vec<VipGroup>, vips: &[IpAddr], lost: &mut 
 
 /// Turns a virtual server whose real server is always the VRRP master into an active/standby service.
 pub(super) fn serve_on_master(
-    holding: &VipGroup,
+    holding: &mut VipGroup,
     hosts: &[Host],
     (line, service): &mut Built,
     lost: &mut Vec<Note>,
 ) {
-    let Service { mode, hosts, preempt, preempt_delay, .. } = held(holding, hosts);
+    let Service { mode, hosts, preempt, preempt_delay, role_hooks, .. } = held(holding, hosts);
+    // The hooks must run only once, however many services use the VIPs.
+    service.role_hooks.extend(role_hooks);
+    holding.hooks.clear();
     (service.mode, service.hosts, service.preempt) = (mode, hosts, preempt);
     if service.backends.as_ref().is_some_and(|backends| backends.check.is_some()) {
         let what = "each node is its own only real server. When its check fails, keepalived keeps the VIP there and clients get \
@@ -54,8 +57,7 @@ pub(super) fn serve_on_master(
     if let Some(backends) = service.backends.take_if(is_plain) {
         service.check = backends.check;
     }
-    service.cut_connections =
-        service.backends.is_none() && (service.check.is_some() || holding.check.is_some());
+    service.cut_connections = service.backends.is_none() && (service.check.is_some() || holding.is_tracked());
     if service.backends.is_none() && service.check.is_none() {
         (service.check, service.all_failed) = (holding.check.clone(), holding.all_failed);
         service.preempt_delay = preempt_delay;
@@ -77,19 +79,26 @@ pub(super) fn check_directors(
     built: &mut [Built],
     lost: &mut Vec<Note>,
 ) {
-    let Some(check) = &holding.check else { return };
-    for (_, service) in built {
-        let why = if !holding.covers(service, vips) || service.check.as_ref() == Some(check) {
+    for (_, service) in built.iter_mut().filter(|(_, service)| holding.covers(service, vips)) {
+        let check = holding.check.as_ref().filter(|check| service.check.as_ref() != Some(check));
+        let agrees = service.all_failed == holding.all_failed;
+        if agrees {
+            service.track_interfaces.extend(holding.links.iter().cloned());
+            service.track_interfaces.sort();
+            service.track_interfaces.dedup();
+        }
+        let why = if check.is_none() && (agrees || holding.links.is_empty()) {
             continue;
-        } else if service.check.is_some() {
+        } else if check.is_some() && service.check.is_some() {
             "the service already has a `check`. Combine both tests in one command"
-        } else if service.backends.as_ref().is_none_or(|backends| backends.check.is_none()) {
+        } else if check.is_some() && service.backends.as_ref().is_none_or(|backends| backends.check.is_none())
+        {
             "a `check` only applies to the directors if the service also has a `backends.check`. Add both"
-        } else if service.all_failed != holding.all_failed {
-            "the directors and the real servers would need different `all_failed` settings. Choose one, and add the script as \
-             the service's `check`"
+        } else if !agrees {
+            "the directors and the real servers would need different `all_failed` settings. Choose one, and add a `check` or \
+             `track_interfaces` to the service"
         } else {
-            service.check = Some(check.clone());
+            service.check = check.cloned();
             continue;
         };
         let what = format_args!(
@@ -98,6 +107,13 @@ pub(super) fn check_directors(
         );
         lost.push(Note::new(holding.line, what));
     }
+}
+
+/// Reports the hooks of a VIP group that has only load-balanced VIPs, and removes them.
+pub(super) fn drop_hooks(holding: &mut VipGroup, lost: &mut Vec<Note>) {
+    let what = "this script will not run, because every host is an active director for the instance's VIPs. To keep it, give a \
+                service `mode: single` and add the script to its `role_hooks`";
+    lost.extend(holding.hooks.drain(..).map(|(line, _)| Note::new(line, what)));
 }
 
 /// Builds the services for VIPs without virtual servers: a single one if all VIP groups follow the same rules, and
@@ -110,7 +126,11 @@ pub(super) fn services(
     lost: &mut Vec<Note>,
 ) -> Vec<Built> {
     let Some(first) = holdings.first() else { return Vec::new() };
-    let rules = |of: &VipGroup| (of.order.clone(), of.preempt, of.delay, of.check.clone(), of.all_failed);
+    let rules = |of: &VipGroup| {
+        (of.order.clone(), of.preempt, of.delay, of.check.clone(), of.links.clone(), of.all_failed)
+    };
+    let merged =
+        VipGroup { hooks: holdings.iter().flat_map(|it| it.hooks.clone()).collect(), ..first.clone() };
     let mut named = |holding: &VipGroup, vips: Vec<IpAddr>| {
         let service = Service {
             name: taken.name(&holding.name),
@@ -119,7 +139,7 @@ pub(super) fn services(
             vips,
             all_failed: holding.all_failed,
             // keepalived leaves no client on a node whose check has failed, such as a former database primary.
-            cut_connections: holding.check.is_some(),
+            cut_connections: holding.is_tracked(),
             ..held(holding, hosts)
         };
         (holding.line, service)
@@ -139,12 +159,12 @@ pub(super) fn services(
             // The remaining traffic is neither TCP nor UDP.
             Service { mode: Mode::Single, ..Service::default() }
         }
-    } else if first.check.is_some() {
+    } else if first.is_tracked() {
         // The service `default` can neither be silent nor cut connections.
-        built.push(named(first, holdings.iter().flat_map(|holding| holding.addresses.clone()).collect()));
+        built.push(named(&merged, holdings.iter().flat_map(|holding| holding.addresses.clone()).collect()));
         Service { follows: Some(built[0].1.name.clone()), ..Service::default() }
     } else {
-        held(first, hosts)
+        held(&merged, hosts)
     };
     // A router's NAT rules need conntrack for UDP too.
     built.push((first.line, if is_router { Service { track: Track::Sessions, ..default } } else { default }));
@@ -159,6 +179,8 @@ fn held(holding: &VipGroup, hosts: &[Host]) -> Service {
         preempt: holding.preempt,
         preempt_delay: holding.delay.map(|delay| delay.max(Duration::from_secs(1))),
         check: holding.check.clone(),
+        track_interfaces: holding.links.clone(),
+        role_hooks: holding.hooks.iter().map(|(_, hook)| hook.clone()).collect(),
         ..Service::default()
     }
 }

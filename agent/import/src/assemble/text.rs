@@ -79,7 +79,7 @@ fn sanitize(director: &Director, vips: &[IpAddr]) -> Director {
     }
 }
 
-fn is_valid_interface(name: &str) -> bool {
+pub(crate) fn is_valid_interface(name: &str) -> bool {
     (1..=15).contains(&name.len())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
         && !is_agent_interface(name)
@@ -105,6 +105,8 @@ pub(super) enum Part {
     General,
     /// The check of the service with this index.
     Check(usize),
+    /// The role hooks of the service with this index.
+    Hooks(usize),
     Service(usize),
 }
 
@@ -152,7 +154,11 @@ impl ConfigText {
             return is_general.then_some(Part::General);
         };
         let index = lines.filter(|line| line.starts_with("  - name: ")).count().checked_sub(1)?;
-        Some(if last.trim_start().starts_with("check: ") { Part::Check(index) } else { Part::Service(index) })
+        Some(match last.split_whitespace().collect::<Vec<_>>()[..] {
+            ["check:", ..] => Part::Check(index),
+            ["role_hooks:"] | ["-", "{", "when:", ..] => Part::Hooks(index),
+            _ => Part::Service(index),
+        })
     }
 
     /// Removes a part and returns its line in the source file and its description.
@@ -167,6 +173,11 @@ impl ConfigText {
                 let of_servers = service.backends.as_mut().and_then(|backends| backends.check.take());
                 of_servers.or_else(|| service.check.take())?;
                 Some((Some(*line), format!("the check of the service {}", service.name)))
+            }
+            Part::Hooks(index) => {
+                let (line, service) = self.built.get_mut(index)?;
+                service.role_hooks.clear();
+                Some((Some(*line), format!("the role hooks of the service {}", service.name)))
             }
             Part::Service(index) => {
                 let (line, service) = (index < self.built.len()).then(|| self.built.remove(index))?;

@@ -12,7 +12,7 @@ use super::election::{self, Candidate};
 use super::nodes::{self, Node};
 use super::tracking::Kind;
 use super::vrrp::{Instance, Vip};
-use super::{Options, gateway, real_servers};
+use super::{Options, gateway, notify, real_servers};
 use crate::assemble::Source;
 use crate::lvs::Target;
 use crate::notes::{ImportErrors, Note};
@@ -36,6 +36,10 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
     layout.restrict(&instances, &mut source)?;
     for (router, addresses) in routers.iter_mut().zip(addresses) {
         if addresses.is_empty() {
+            // The other members of a sync group have the scripts too, and so does the import for another interface.
+            if router[0].instance.group.is_none() && !layout.is_explicit {
+                notify::report_unused(&router[0].instance.scripts, &mut source);
+            }
             continue;
         }
         for Candidate { host, instance } in router.iter_mut() {

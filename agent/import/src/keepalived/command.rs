@@ -16,7 +16,7 @@ impl Reader<'_> {
         let words = self.read(statement, command(text).map_err(|what| format!("{owner}: {what}")))?;
         if let Some(directory) = hidden_directory(text) {
             let what = format_args!(
-                "{owner} uses {directory}, which onemac's systemd unit hides from health checks. Move the script and the files \
+                "{owner} uses {directory}, which onemac's systemd unit hides from checks and hooks. Move the script and the files \
                  that it reads elsewhere, such as /usr/local/bin and /run, and update `command`"
             );
             self.report_unsupported(statement, what);
@@ -25,7 +25,7 @@ impl Reader<'_> {
             return Some(words);
         }
         let what = format!(
-            "`{text}` uses shell syntax. keepalived 2 runs commands without a shell, but the imported check runs it in bash, so its \
+            "`{text}` uses shell syntax. keepalived 2 runs commands without a shell, but the imported config runs it in bash, so its \
              result may differ. Test the command before you start the agent"
         );
         self.report_unsupported(statement, what);

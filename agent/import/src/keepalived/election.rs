@@ -9,6 +9,7 @@ use std::net::IpAddr;
 
 use onemac_config::AllFailed;
 
+use super::notify;
 use super::tracking::{self, Tracker};
 use super::vrrp::Instance;
 use crate::assemble::{Source, VipGroup};
@@ -56,12 +57,14 @@ pub(super) fn vip_group(
         let Some(reason) = no_failover(tracker, &ranked, nodes) else { continue };
         let what = format_args!(
             "keepalived does not fail over when {} fails, because {reason}. onemac will fail over. If you do not want that, \
-             remove it from the service's `check`",
+             remove it from the service's `check` or `track_interfaces`",
             tracker.title()
         );
         source.lost.push(Note::new(tracker.line, what));
     }
     let delay = preferred.preempt_delay.filter(|_| preempt);
+    let (links, tested): (Vec<Tracker>, Vec<Tracker>) =
+        trackers.iter().cloned().partition(Tracker::is_plain_link);
     Some(VipGroup {
         line: first.line,
         name: first.name.clone(),
@@ -70,7 +73,9 @@ pub(super) fn vip_group(
         order,
         preempt,
         delay,
-        check: tracking::check(trackers, source),
+        check: tracking::check(&tested, source),
+        links: links.into_iter().map(|link| link.name).collect::<BTreeSet<_>>().into_iter().collect(),
+        hooks: notify::hooks(&ranked, trackers, source),
         all_failed: all_failed(trackers, delay.is_some(), source),
         unknown,
     })
@@ -183,7 +188,7 @@ fn all_failed(trackers: &[Tracker], has_delay: bool, source: &mut Source) -> All
     let obstacle = if has_delay {
         "remove `preempt_delay`"
     } else if trackers.iter().any(|tracker| tracker.weight > 0) {
-        "remove the tests that have a `weight` from the `check`"
+        "remove the tests that have a `weight` from `check` and `track_interfaces`"
     } else {
         return AllFailed::Silent;
     };

@@ -17,8 +17,6 @@ pub(super) enum Handling {
 use Handling::{Irrelevant, Read, Unsupported};
 
 const EVENTS: &str = "not supported. Use `on_event`, which runs a command for every cluster event";
-const ROLE_HOOKS: &str = "onemac has no hooks for role changes, so this script will not run. If it starts or stops a service, run \
-                          that service on every host instead. For alerts, use `on_event`";
 const TRACKING_NOTE: &str = "not supported, so it will not cause a failover. Add an equivalent test to the service's `check`: \
                        a command (`type: exec`) such as `pgrep -x NAME`";
 const NETWORK: &str =
@@ -192,11 +190,7 @@ const TABLE: &[(&str, Handling, &str)] = &[
     ),
     ("vrrp_sync_group", Read, "track_script track_interface"),
     ("vrrp_sync_group", Unsupported(TRACKING_NOTE), "track_file track_process track_bfd"),
-    (
-        "vrrp_sync_group",
-        Unsupported(ROLE_HOOKS),
-        "notify notify_master notify_backup notify_fault notify_stop",
-    ),
+    ("vrrp_sync_group", Read, "notify notify_master notify_backup notify_fault notify_stop"),
     ("vrrp_sync_group", Unsupported(EVENTS), "smtp_alert"),
     (
         "vrrp_instance",
@@ -207,10 +201,11 @@ const TABLE: &[(&str, Handling, &str)] = &[
     ("vrrp_instance", Read, "virtual_router_id lvs_sync_daemon_interface strict_mode"),
     ("vrrp_instance", Unsupported(TRACKING_NOTE), "track_file track_process track_bfd"),
     ("vrrp_instance", Unsupported(NETWORK), "virtual_routes virtual_rules vrf"),
+    ("vrrp_instance", Read, "notify notify_master notify_backup notify_fault notify_stop"),
     (
         "vrrp_instance",
-        Unsupported(ROLE_HOOKS),
-        "notify notify_master notify_backup notify_fault notify_stop notify_deleted",
+        Unsupported("not supported. The `stopped` hooks run when a reload removes a service"),
+        "notify_deleted",
     ),
     ("vrrp_instance", Unsupported(EVENTS), "notify_master_rx_lower_pri smtp_alert"),
     ("vrrp_instance", Unsupported(ACCEPT_MODE_NOTE), "no_accept"),

@@ -1,4 +1,4 @@
-//! Converts `track_script` and `track_interface` into the health check of a service.
+//! Converts `track_script` and `track_interface` into the health check and the tracked interfaces of a service.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use super::command::{negate, shell_join};
 use super::syntax::Statement;
 use super::vrrp::members;
 use super::{Reader, number, word_after};
-use crate::assemble::Source;
+use crate::assemble::{Source, is_valid_interface};
 use crate::notes::Note;
 
 /// Maximum check interval, in seconds.
 const INTERVAL_MAX: f64 = 3600.0;
-/// Timing of the check that replaces `track_interface`.
+/// Timing of a check that only tests links.
 const LINK_TIMING: Timing =
     Timing { interval: Duration::from_secs(1), timeout: Duration::from_secs(1), fall: 1, rise: 1 };
 
@@ -55,9 +55,28 @@ impl Tracker {
             Kind::Interface => format!("interface {}", self.name),
         }
     }
+
+    /// Whether `track_interfaces` can express this tracker. It cannot express `reverse`, and does not accept every name.
+    pub(super) fn is_plain_link(&self) -> bool {
+        self.command == interface(self.line, &self.name).command && is_valid_interface(&self.name)
+    }
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
+    /// Returns the instance or, if it is in a sync group, all members of that group.
+    pub(super) fn failing_together<'b>(
+        &self,
+        instance: &'b Statement,
+        group: Option<&Statement>,
+    ) -> Vec<&'b Statement>
+    where
+        'a: 'b,
+    {
+        let names = group.into_iter().flat_map(members);
+        let instances: Vec<&Statement> = names.filter_map(|name| self.members.get(name).copied()).collect();
+        if instances.is_empty() { vec![instance] } else { instances }
+    }
+
     /// Returns all trackers that determine whether a node may be master for this instance. In a sync group, a failure
     /// of any member causes all members to fail over.
     pub(super) fn trackers(
@@ -66,12 +85,7 @@ impl Reader<'_> {
         group: Option<&Statement>,
         is_owner: bool,
     ) -> Vec<Tracker> {
-        let members = group.into_iter().flat_map(members);
-        let mut instances: Vec<&Statement> =
-            members.filter_map(|name| self.members.get(name).copied()).collect();
-        if instances.is_empty() {
-            instances.push(instance);
-        }
+        let instances = self.failing_together(instance, group);
         let group_drops_weights = group.is_some_and(|group| {
             group.get("sync_group_tracking_weight").or_else(|| group.get("global_tracking")).is_none()
         });

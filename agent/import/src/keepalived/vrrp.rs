@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::keywords::ACCEPT_MODE_NOTE;
+use super::notify::{self, Script};
 use super::syntax::Statement;
 use super::tracking::Tracker;
 use super::{Reader, is_off, number, word_after};
@@ -31,6 +32,8 @@ pub(super) struct Instance {
     pub(super) preempt: bool,
     pub(super) preempt_delay: Option<Duration>,
     pub(super) trackers: Vec<Tracker>,
+    /// The notify scripts of the instance or, in a sync group, of all its members and of the group itself.
+    pub(super) scripts: Vec<Script>,
     /// The node's own address, from `unicast_src_ip` or `mcast_src_ip`.
     pub(super) source: Option<IpAddr>,
     pub(super) peers: Vec<IpAddr>,
@@ -66,7 +69,7 @@ impl Reader<'_> {
         let (preempt, preempt_delay) = self.preemption(block, starts_as_master || is_owner, is_strict);
         let entries = ["virtual_ipaddress", "virtual_ipaddress_excluded"].map(|keyword| block.all(keyword));
         let entries = entries.into_iter().flatten().flat_map(|list| &list.block);
-        let vips = entries.filter_map(|entry| self.vip(entry, interface.as_deref())).collect();
+        let vips: Vec<Vip> = entries.filter_map(|entry| self.vip(entry, interface.as_deref())).collect();
         let source = block.get("unicast_src_ip").or_else(|| block.get("mcast_src_ip"));
         let source = source.and_then(|statement| self.node_address(statement, statement.value()));
         let mut peers = Vec::new();
@@ -86,6 +89,11 @@ impl Reader<'_> {
                 || statement.words.iter().any(|word| word.contains("conntrackd"))
         });
         let trackers = self.trackers(block, group, is_owner);
+        let blocks = self.failing_together(block, group).into_iter().chain(group);
+        let scripts: Vec<Script> = blocks.flat_map(|block| self.notify_scripts(block)).collect();
+        if vips.is_empty() && group.is_none() {
+            notify::report_unused(&scripts, &mut self.source);
+        }
         self.instances.push(Instance {
             line: block.line,
             name: name.to_owned(),
@@ -99,6 +107,7 @@ impl Reader<'_> {
             preempt,
             preempt_delay,
             trackers,
+            scripts,
             source,
             peers,
             has_routing_settings,

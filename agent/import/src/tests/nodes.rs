@@ -146,7 +146,11 @@ fn differences_between_nodes_are_reported_in_the_right_file() {
             [plain.clone(), instance("one", "track_interface {\neth1\n}", VIP)],
             "f:1: instance one: the nodes track different",
         ),
-        ([plain, instance("one", "notify /bin/x", VIP)], "f:10: `notify /bin/x`"),
+        (
+            [plain, instance("one", "notify /bin/x", VIP)],
+            "f:1: instance one: the nodes have different notify",
+        ),
+        ([instance("one", "", VIP), instance("one", "smtp_alert", VIP)], "f:10: `smtp_alert`"),
         ([balanced("10.0.0.2"), balanced("10.0.0.3")], "f:24: this virtual server differs"),
         (
             [instance("one", "", "192.0.2.1"), balanced("10.0.0.3")],

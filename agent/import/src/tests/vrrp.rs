@@ -164,14 +164,22 @@ fn skips_link_local_vip_and_keeps_the_rest() {
 }
 
 #[test]
-fn tracked_interfaces_become_a_check() {
+fn imports_tracked_interfaces() {
     let text = instance("one", "track_interface {\neth0\neth1 weight -20\n}\n", "192.0.2.1");
     let group = "vrrp_sync_group g {\ngroup {\none\n}\ntrack_interface {\neth2\n}\n}\n";
     let (config, told) = read(keepalived, &(text + group));
-    let command = command(&config.services[0]);
-    assert_eq!(["eth0", "eth1", "eth2"].map(|name| command.contains(name)), [false, true, true], "{command}");
+    assert_eq!(config.services[0].track_interfaces, ["eth1", "eth2"]);
+    assert_eq!((&config.services[0].check, config.services[0].cut_connections), (&None, true));
     // In a sync group keepalived drops the weight of an interface.
     assert_eq!((config.services[0].all_failed, told.as_str()), (AllFailed::Silent, ""));
+}
+
+#[test]
+fn reversed_interface_becomes_a_check() {
+    let text = instance("one", "track_interface {\neth1 weight -20 reverse\n}\n", "192.0.2.1");
+    let (config, _) = read(keepalived, &text);
+    assert!(config.services[0].track_interfaces.is_empty());
+    assert!(command(&config.services[0]).contains("! /bin/grep"));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 #   `cluster`: choose a name for the cluster
 #   `secret_file`: create it with `onemac keygen secret.key`
 #   `user: root`: keepalived runs scripts as keepalived_script if that user exists, and otherwise as root. Change `user` if your hosts have that user
+#   `role_hooks`: hooks run in the sandbox of onemac's systemd unit, where most of the file system is read-only, /root and /home are hidden, /tmp is private and sudo does not work. A hook is killed after its `timeout`, and its background processes when it exits, so start daemons with systemctl. Test each script there
 #   `router`: if clients use a VIP as their gateway, import again with --router; otherwise their traffic is not forwarded
 #   `hosts`: enter each host's name, its own IP address (`gossip`) and the interface on which clients arrive
 #   `services`: one host at a time serves each VIP, as with VRRP. For active-active, see the migration guide
@@ -23,5 +24,7 @@ services:
     vips: [203.0.113.10]
     all_failed: silent
     check: { type: exec, command: [/usr/bin/pgrep, haproxy], user: root, interval: 2s, timeout: 2s, fall: 1, rise: 1 }
+    role_hooks:
+      - { when: [active], command: [/etc/keepalived/master.sh], user: root, timeout: 1m }
   - name: default
     follows: vi-1

@@ -1,0 +1,134 @@
+//! Converts the `notify*` scripts of instances and sync groups into role hooks.
+
+use onemac_config::{Role, RoleHook};
+
+use super::Reader;
+use super::election::Candidate;
+use super::syntax::Statement;
+use super::tracking::Tracker;
+use crate::assemble::Source;
+use crate::notes::Note;
+
+/// For each role, the keyword of its script and the state that is passed to the general `notify` script.
+const STATES: [(Role, &str, &str); 4] = [
+    (Role::Active, "notify_master", "MASTER"),
+    (Role::Standby, "notify_backup", "BACKUP"),
+    (Role::Fault, "notify_fault", "FAULT"),
+    (Role::Stopped, "notify_stop", "STOP"),
+];
+
+const SANDBOX: &str = "`role_hooks`: hooks run in the sandbox of onemac's systemd unit, where most of the file system is read-only, \
+                       /root and /home are hidden, /tmp is private and sudo does not work. A hook is killed after its `timeout`, \
+                       and its background processes when it exits, so start daemons with systemctl. Test each script there";
+const PRIORITY: &str = "`role_hooks`: every host passes the preferred node's configured priority to the `notify` script. Check \
+                        whether the script uses its fourth argument";
+
+/// A script that runs when a node enters a state.
+#[derive(Clone)]
+pub(super) struct Script {
+    line: usize,
+    role: Role,
+    command: Vec<String>,
+    user: String,
+    /// Whether this is the general `notify` script, whose last argument is the node's priority.
+    is_general: bool,
+}
+
+impl Reader<'_> {
+    /// Reads the scripts of an instance or a sync group, in the order in which keepalived starts them.
+    pub(super) fn notify_scripts(&mut self, block: &Statement) -> Vec<Script> {
+        let mut scripts = Vec::new();
+        for (role, keyword, _) in STATES {
+            scripts.extend(block.get(keyword).and_then(|statement| self.notify_script(statement, role)));
+        }
+        let Some(general) = block.get("notify").and_then(|it| self.notify_script(it, Role::Active)) else {
+            return scripts;
+        };
+        let (kind, priority) = match block.keyword() {
+            "vrrp_sync_group" => ("GROUP", "0"),
+            _ => ("INSTANCE", block.get("priority").and_then(Statement::value).unwrap_or("100")),
+        };
+        for (role, _, state) in STATES {
+            let mut script = Script { role, is_general: true, ..general.clone() };
+            script
+                .command
+                .extend([kind, block.value().unwrap_or_default(), state, priority].map(String::from));
+            scripts.push(script);
+        }
+        scripts
+    }
+
+    /// Reads `KEYWORD COMMAND [USER [GROUP]]`.
+    fn notify_script(&mut self, statement: &Statement, role: Role) -> Option<Script> {
+        let command = self.command(statement, statement.value().unwrap_or_default(), statement.keyword())?;
+        let user = statement.word(2).map_or_else(|| self.user(None), str::to_owned);
+        if let Some(group) = statement.word(3).filter(|group| *group != user) {
+            let what =
+                "onemac runs a command with the primary group of its user. Make sure that this is sufficient";
+            self.report_unsupported(statement, format_args!("the group `{group}` is ignored: {what}"));
+        }
+        Some(Script { line: statement.line, role, command, user, is_general: false })
+    }
+}
+
+/// Returns the hooks of a virtual router, each with its line. All hosts run the same hooks, so they are taken from the
+/// most preferred node that has any.
+pub(super) fn hooks(
+    ranked: &[&Candidate],
+    trackers: &[Tracker],
+    source: &mut Source,
+) -> Vec<(usize, RoleHook)> {
+    let mut instances = ranked.iter().map(|candidate| &candidate.instance);
+    let Some(chosen) = instances.clone().find(|instance| !instance.scripts.is_empty()) else {
+        return Vec::new();
+    };
+    if let Some(other) =
+        instances.find(|other| !other.scripts.iter().map(effect).eq(chosen.scripts.iter().map(effect)))
+    {
+        let what = format_args!(
+            "instance {}: the nodes have different notify scripts, but all hosts run the same `role_hooks`. Make sure that the \
+             imported ones work on every host",
+            other.name
+        );
+        source.lost.push(Note::new(other.line, what));
+    }
+    source.add_placeholder_once(Note::general(SANDBOX));
+    if chosen.scripts.iter().any(|script| script.is_general) {
+        source.add_placeholder_once(Note::general(PRIORITY));
+    }
+    // A weighted tracker makes a node a backup, whereas any failed check gives a host the role `fault`.
+    let weighted = trackers.iter().find(|tracker| tracker.weight > 0);
+    let is_ambiguous = trackers.iter().any(|tracker| tracker.weight == 0)
+        || chosen.scripts.iter().any(|script| script.role == Role::Fault && !script.is_general);
+    if let Some(tracker) = weighted.filter(|_| is_ambiguous) {
+        let what = format_args!(
+            "when {} fails, keepalived runs the scripts for BACKUP, but onemac runs the `role_hooks` for `fault`. Adjust their \
+             `when` if that matters",
+            tracker.title()
+        );
+        source.lost.push(Note::new(tracker.line, what));
+    }
+    let fault_is_backup = weighted.is_some() && !is_ambiguous;
+    let hook = |script: &Script| {
+        let when = match script.role {
+            Role::Fault if fault_is_backup => return None,
+            Role::Standby if fault_is_backup => vec![Role::Standby, Role::Fault],
+            role => vec![role],
+        };
+        let (command, user) = (script.command.clone(), Some(script.user.clone()));
+        Some((script.line, RoleHook { when, command, user, timeout: RoleHook::TIMEOUT }))
+    };
+    chosen.scripts.iter().filter_map(hook).collect()
+}
+
+/// Returns what must be the same on all nodes.
+fn effect(script: &Script) -> (Role, &[String], &str) {
+    (script.role, &script.command[..script.command.len() - usize::from(script.is_general)], &script.user)
+}
+
+/// Reports scripts that cannot be imported because this cluster serves none of their instance's addresses.
+pub(super) fn report_unused(scripts: &[Script], source: &mut Source) {
+    let what = "this script will not run, because the imported config has no VIP of its instance. Add it to the `role_hooks` \
+                of a service";
+    source.lost.extend(scripts.iter().map(|script| Note::new(script.line, what)));
+}

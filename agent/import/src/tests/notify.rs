@@ -1,0 +1,83 @@
+//! Tests importing `notify*` scripts.
+
+use super::*;
+
+const SCRIPT: &str = "vrrp_script s {\nscript /bin/s\nweight -60\n}\n";
+
+/// Imports a file, and returns the hooks of all services and the notes.
+fn hooks(text: &str) -> (Vec<String>, String) {
+    let (config, notes) = read(keepalived, text);
+    let hooks = config.services.iter().flat_map(|service| &service.role_hooks).map(|hook| {
+        let when: Vec<String> = hook.when.iter().map(ToString::to_string).collect();
+        format!(
+            "{} as {}: {}",
+            when.join(","),
+            hook.user.as_deref().unwrap_or_default(),
+            hook.command.join(" ")
+        )
+    });
+    (hooks.collect(), notes)
+}
+
+#[test]
+fn each_script_gets_its_role_and_user() {
+    let scripts = "notify_master \"/bin/up 1\" bob\nnotify_backup /bin/down\nnotify_fault /bin/page\nnotify_stop /bin/end";
+    let (hooks, notes) = hooks(&instance("one", scripts, "192.0.2.1"));
+    assert_eq!(
+        hooks,
+        [
+            "active as bob: /bin/up 1",
+            "standby as root: /bin/down",
+            "fault as root: /bin/page",
+            "stopped as root: /bin/end"
+        ]
+    );
+    assert_eq!(notes, "");
+}
+
+#[test]
+fn general_script_gets_the_arguments_of_keepalived() {
+    let (hooks, _) = hooks(&instance("one", "priority 150\nnotify \"/bin/n -v\"", "192.0.2.1"));
+    assert_eq!((hooks.len(), hooks[0].as_str()), (4, "active as root: /bin/n -v INSTANCE one MASTER 150"));
+}
+
+#[test]
+fn scripts_of_a_sync_group_and_its_members_run_once() {
+    let text = instance("one", "notify_master /bin/a", "192.0.2.1")
+        + &instance("two", "notify_master /bin/b", "192.0.2.2")
+        + "vrrp_sync_group g {\ngroup {\none\ntwo\n}\nnotify_master /bin/g\n}\n";
+    assert_eq!(hooks(&text).0, ["a", "b", "g"].map(|name| format!("active as root: /bin/{name}")));
+}
+
+#[test]
+fn merged_instances_keep_all_scripts() {
+    let text = instance("four", "notify_master /bin/a", "192.0.2.1")
+        + &instance("six", "notify_master /bin/b", "2001:db8::1");
+    assert_eq!(hooks(&text).0.len(), 2);
+}
+
+#[test]
+fn weighted_failure_runs_the_backup_script() {
+    let text =
+        SCRIPT.to_owned() + &instance("one", "track_script {\ns\n}\nnotify_backup /bin/down", "192.0.2.1");
+    assert_eq!(hooks(&text), (vec!["standby,fault as root: /bin/down".to_owned()], String::new()));
+}
+
+#[test]
+fn reports_scripts_that_behave_differently() {
+    let one = |more| instance("one", more, "192.0.2.1");
+    for (text, note) in [
+        (one("notify_master /root/up.sh"), "uses /root"),
+        (one("notify_master /bin/up bob staff"), "the group `staff` is ignored"),
+        (one("notify_master /bin/up --now"), "the role hooks of the service default had to be dropped"),
+        (
+            SCRIPT.to_owned() + &one("track_script {\ns\n}\nnotify_fault /bin/page"),
+            "runs the scripts for BACKUP",
+        ),
+        (one("") + &instance("two", "notify_master /bin/up", ""), "no VIP of its instance"),
+        (one("notify_master /bin/up") + &virtual_server("", ""), "every host is an active director"),
+    ] {
+        let (_, notes) = hooks(&text);
+        assert!(notes.contains(note), "{note}: {notes}");
+    }
+}
