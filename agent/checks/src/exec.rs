@@ -15,6 +15,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use nix::libc;
+use onemac_config::{Role, RoleHook};
 use rustix::process::{Pid, PidfdFlags, Signal, getegid, geteuid, kill_process_group, pidfd_open};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncReadExt, Interest};
@@ -72,6 +73,17 @@ impl Hook {
     }
 }
 
+/// Runs a role hook to completion, or kills it after its timeout. The service and the role are passed in environment
+/// variables.
+///
+/// # Errors
+/// Returns a short message that explains why the command could not be run or how it failed.
+pub async fn run_role_hook(hook: &RoleHook, service: &str, role: Role) -> Result<(), String> {
+    let user = hook.user.clone().unwrap_or_else(|| geteuid().as_raw().to_string());
+    let (given, clock) = (CommandInput::Role(service, role), Deadline::start(hook.timeout));
+    run(&hook.command, Some(&user), given, clock, &mut None).await.map(drop)
+}
+
 /// A command that was started, and its process group.
 #[derive(Debug)]
 pub(crate) struct Running {
@@ -89,6 +101,8 @@ pub(crate) enum CommandInput<'a> {
     Server(SocketAddr),
     /// Data on its standard input.
     Input(&'a [u8]),
+    /// A service and this host's new role in it, passed in environment variables.
+    Role(&'a str, Role),
 }
 
 /// Runs a command to completion and returns the start of its output. A command that was killed on timeout but has not
@@ -121,9 +135,9 @@ pub(crate) async fn run(
         *lingering = Some(running);
     }
     let output = excerpt(&said.last);
-    // Hints are about the `user` key and the service being checked, neither of which a hook has.
-    let is_check = !matches!(given, CommandInput::Input(_));
-    let hint = (has_exited && is_check)
+    // Hints refer to the `user` key, which `on_event` does not have.
+    let has_user_key = !matches!(given, CommandInput::Input(_));
+    let hint = (has_exited && has_user_key)
         .then(|| Sandbox::detect(unprivileged(user)).hint(command, &output))
         .flatten();
     let why = if output.is_empty() { why } else { format!("{why}: {output}") };
@@ -144,7 +158,7 @@ fn start(
     user: Option<&str>,
     given: CommandInput<'_>,
 ) -> Result<(Running, Receiver), String> {
-    let is_check = !matches!(given, CommandInput::Input(_));
+    let is_check = matches!(given, CommandInput::Nothing | CommandInput::Server(_));
     let mut prepared = prepare(command, user, is_check)?;
     let fail = |error: io::Error| format!("cannot start the command: {}", io_text(&error));
     match given {
@@ -153,6 +167,9 @@ fn start(
             prepared
                 .env("SERVER_ADDRESS", server.ip().to_string())
                 .env("SERVER_PORT", server.port().to_string());
+        }
+        CommandInput::Role(service, role) => {
+            prepared.env("ONEMAC_SERVICE", service).env("ONEMAC_ROLE", role.to_string());
         }
         CommandInput::Input(input) => {
             let (reader, mut writer) = io::pipe().map_err(fail)?;

@@ -58,7 +58,7 @@ impl<'a> Sandbox<'a> {
         }
         if self.hides_processes && (output.is_empty() || says(&["no process"])) {
             return Some(
-                "the check cannot see other users' processes (hidepid on /proc, or ProtectProc=); set `user` to the user of the \
+                "the command cannot see other users' processes (hidepid on /proc, or ProtectProc=); set `user` to the user of the \
                  process it looks for"
                     .into(),
             );
@@ -68,7 +68,7 @@ impl<'a> Sandbox<'a> {
         let sends_signal = || words().any(|word| word == "-0") && words().any(|word| word.contains("kill"));
         match self.user {
             Some(user) if is_denied || output.is_empty() && sends_signal() => {
-                Some(format!("the check runs as {user}; set `user: root` if it needs privileges"))
+                Some(format!("the command runs as {user}; set `user: root` if it needs privileges"))
             }
             None if is_denied && self.is_unit => Some(
                 "the systemd unit limits root's capabilities; set `user` to the owner of the file or process, or extend \

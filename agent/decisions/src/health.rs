@@ -2,9 +2,13 @@
 //!
 //! A service with a health check is considered unhealthy until its first results arrive, so that a host never serves an
 //! untested service. After a reload the service is already being served, so it is considered healthy until its check
-//! fails. A director must also be able to forward traffic in order to be healthy.
+//! fails. A director must also be able to forward traffic in order to be healthy, and every host needs the links
+//! that a service tracks.
 
+mod links;
 mod preempt_delay;
+#[cfg(test)]
+mod role_tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +17,7 @@ use onemac_core::health::{Change, Health, Rules};
 use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
 
+use self::links::TrackedLinks;
 use self::preempt_delay::PreemptDelays;
 
 /// Reason reported for a service or real server that is unhealthy because its check has not produced a result yet.
@@ -24,6 +29,14 @@ pub const HELD_DOWN: &str = "it answers again, but fails often: held out for a w
 /// Reason reported for a healthy service that is temporarily treated as unhealthy because its preferred host has only
 /// just come back.
 pub const AWAITING_PREEMPT_DELAY: &str = "it is well, and waits for `preempt_delay`";
+
+/// Prefix of the reason reported for a service whose role check fails. The check's error follows it.
+pub const ROLE_STANDBY: &str = "standby: ";
+
+/// Returns whether this reason for not serving indicates a problem. The other reasons occur in a healthy cluster.
+pub fn is_fault(reason: &str) -> bool {
+    ![NOT_YET_CHECKED, AWAITING_PREEMPT_DELAY].contains(&reason) && !reason.starts_with(ROLE_STANDBY)
+}
 
 /// Returns whether the service's own health check applies to this host. If the service has real servers, this is only
 /// the case for an `exec` check that is configured in addition to their check. It then determines the director's
@@ -42,6 +55,8 @@ struct CheckedService {
     held_down: bool,
     /// Whether the core may still have an error from a previous check or a previous agent.
     outdated: bool,
+    /// Whether the check is a role check.
+    is_role: bool,
 }
 
 /// Health of this host's services.
@@ -52,6 +67,7 @@ pub struct HealthTracker {
     forwarded: BTreeMap<String, Option<String>>,
     /// Services that are subject to a delay before this host takes them back.
     returning: PreemptDelays,
+    links: TrackedLinks,
 }
 
 impl HealthTracker {
@@ -119,7 +135,8 @@ impl HealthTracker {
                 }
             };
             let outdated = !health.is_healthy();
-            self.checked.insert(service.name.clone(), CheckedService { health, why, held_down, outdated });
+            let checked = CheckedService { health, why, held_down, outdated, is_role: check.role };
+            self.checked.insert(service.name.clone(), checked);
         }
         inputs.extend(before.into_keys().map(healthy_input));
         // Services with a check are already considered unhealthy until the check produces a result.
@@ -128,6 +145,7 @@ impl HealthTracker {
         inputs.extend(
             ended.into_iter().filter(|service| could_serve(&self.checked, service)).map(healthy_input),
         );
+        inputs.extend(self.sync_links(config));
         inputs
     }
 
@@ -141,7 +159,7 @@ impl HealthTracker {
         let checked = self.checked.get_mut(&service)?;
         let change = checked.health.record_check(at, result.is_ok());
         if let Err(why) = result {
-            checked.why = why;
+            checked.why = if checked.is_role { format!("{ROLE_STANDBY}{why}") } else { why };
         }
         if change.is_some() {
             (checked.held_down, checked.outdated) = (false, false);
@@ -240,6 +258,9 @@ impl HealthTracker {
 
     /// Returns the reason why a service is considered unhealthy on this host.
     pub fn unhealthy_reason(&self, service: &str) -> Option<String> {
+        if let Some(why) = self.link_failure(service) {
+            return Some(why);
+        }
         match self.checked.get(service).filter(|checked| !checked.health.is_healthy()) {
             Some(checked) if checked.held_down => Some(HELD_DOWN.into()),
             Some(checked) => Some(checked.why.clone()),
@@ -303,8 +324,13 @@ mod tests {
     fn flapping_service_is_reported_once_per_state_change() {
         let rules = Rules { interval: Duration::from_secs(1), fall: 2, rise: 2 };
         let health = Health::new(rules, Time::default());
-        let checked =
-            CheckedService { health, why: NOT_YET_CHECKED.into(), held_down: false, outdated: false };
+        let checked = CheckedService {
+            health,
+            why: NOT_YET_CHECKED.into(),
+            held_down: false,
+            outdated: false,
+            is_role: false,
+        };
         let checked = [("dns".to_owned(), checked)].into();
         let mut healths = HealthTracker { checked, ..HealthTracker::default() };
         let mut second = 0;

@@ -63,6 +63,10 @@ pub enum Kind {
     #[serde(rename = "service_well")]
     #[value(name = "service_well")]
     ServiceHealthy,
+    /// This host has become active for a service with `mode: single`.
+    ServiceActive,
+    /// This host is not, or no longer, active for a service with `mode: single`.
+    ServiceStandby,
     /// A real server has become unhealthy, as this host sees it.
     #[serde(rename = "server_ill")]
     #[value(name = "server_ill")]

@@ -1,0 +1,112 @@
+//! Implements `track_interfaces`, and decides when a host that has lost a link gives up its existing connections.
+//!
+//! Connections normally stay on a host whose slices have moved, because their server may still be running. That is no
+//! use to clients once the host has lost a link that the service needs, or is a gateway without an uplink.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use onemac_config::{ClusterConfig, Service};
+use onemac_core::node::{Input, Node};
+use onemac_core::time::Time;
+
+use super::preempt_delay::PreemptDelays;
+use super::{AWAITING_PREEMPT_DELAY, HealthTracker, could_serve, healthy_input, unhealthy_input};
+use crate::core_config::DEFAULT_SERVICE;
+
+/// Number of check intervals for which a gateway keeps its sessions after its check has failed. If the target of the
+/// check is at fault, the other hosts fail within this time too, and no session is moved.
+const UPLINK_GRACE_INTERVALS: u32 = 2;
+
+/// The state of the interfaces that services track.
+#[derive(Default)]
+pub(super) struct TrackedLinks {
+    /// The tracked interfaces of each service that has any.
+    services: BTreeMap<String, Vec<String>>,
+    /// The interfaces of this host whose link is up, or `None` if they are not known yet.
+    up: Option<BTreeSet<String>>,
+    /// Services that have lost a link, each with the name of the interface.
+    lost: BTreeMap<String, String>,
+}
+
+impl TrackedLinks {
+    /// Recomputes `lost`, and returns the services for which it has changed.
+    fn update(&mut self) -> BTreeSet<String> {
+        let is_down = |name: &&String| self.up.as_ref().is_some_and(|up| !up.contains(*name));
+        let lost = self
+            .services
+            .iter()
+            .filter_map(|(service, names)| Some((service.clone(), names.iter().find(is_down)?.clone())));
+        let before = std::mem::replace(&mut self.lost, lost.collect());
+        let all = before.keys().chain(self.lost.keys());
+        all.filter(|service| before.get(*service) != self.lost.get(*service)).cloned().collect()
+    }
+}
+
+impl HealthTracker {
+    /// Updates the tracked interfaces from the configuration, and returns the resulting inputs for the core.
+    pub(super) fn sync_links(&mut self, config: &ClusterConfig) -> Vec<Input> {
+        let tracking = config.services.iter().filter(|service| !service.track_interfaces.is_empty());
+        self.links.services = tracking.map(|it| (it.name.clone(), it.track_interfaces.clone())).collect();
+        self.links.update().into_iter().map(healthy_input).collect()
+    }
+
+    /// Records which of this host's interfaces are up, and returns the resulting inputs for the core. The agent replaces
+    /// a healthy input with whatever still keeps the service unhealthy.
+    pub(crate) fn set_links(&mut self, now: Time, up: BTreeSet<String>) -> Vec<Input> {
+        let is_first = self.links.up.replace(up).is_none();
+        let changed = self.links.update();
+        if is_first {
+            // The previous agent may have reported a link as down that has come back since.
+            return self.links.services.keys().cloned().map(healthy_input).collect();
+        }
+        let input = |service: String| {
+            let is_usable = !self.links.lost.contains_key(&service) && could_serve(&self.checked, &service);
+            match restart_delay(&mut self.returning, &service, is_usable, now) {
+                true => unhealthy_input(&service, AWAITING_PREEMPT_DELAY),
+                false => healthy_input(service),
+            }
+        };
+        changed.into_iter().map(input).collect()
+    }
+
+    /// Returns the reason to report if the service has lost a tracked link.
+    pub(crate) fn link_failure(&self, service: &str) -> Option<String> {
+        self.links.lost.get(service).map(|name| format!("the tracked interface {name} is down or missing"))
+    }
+
+    /// Returns whether this host's remaining connections of a service should move to another host at once. Services that
+    /// are linked by `follows` move together.
+    pub(crate) fn abandons_connections(
+        &self,
+        now: Time,
+        node: &Node,
+        config: &ClusterConfig,
+        name: &str,
+    ) -> bool {
+        let leader = leader_of(config, name);
+        let is_gateway = config.router && leader == leader_of(config, DEFAULT_SERVICE);
+        let is_cut_off = |service: &&Service| {
+            self.links.lost.contains_key(&service.name) || is_gateway && self.has_lost_uplink(now, service)
+        };
+        let linked = config.services.iter().filter(|service| leader_of(config, &service.name) == leader);
+        linked.filter(is_cut_off).any(|service| node.peer_can_serve(&service.name))
+    }
+
+    pub(super) fn has_lost_uplink(&self, now: Time, service: &Service) -> bool {
+        let Some((check, checked)) = service.check.as_ref().zip(self.checked.get(&service.name)) else {
+            return false;
+        };
+        checked.health.is_failing()
+            && now.since(checked.health.since()) >= check.interval * UPLINK_GRACE_INTERVALS
+    }
+}
+
+/// Starts `preempt_delay` afresh if the host can serve again. Returns whether the service has to wait.
+fn restart_delay(delays: &mut PreemptDelays, service: &str, is_usable: bool, now: Time) -> bool {
+    delays.record_unhealthy(service);
+    is_usable && delays.record_healthy(service, now)
+}
+
+fn leader_of<'a>(config: &'a ClusterConfig, service: &'a str) -> &'a str {
+    config.service(service).and_then(|service| service.follows.as_deref()).unwrap_or(service)
+}

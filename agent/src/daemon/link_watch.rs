@@ -1,0 +1,79 @@
+//! Watches the link state of this host's interfaces, for `track_interfaces`.
+//!
+//! A thread lists the interfaces whenever the kernel announces a change. The event loop must not do that, because the
+//! listing waits for every other program that is configuring the network.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+
+use netlink_sys::protocols::NETLINK_ROUTE;
+use netlink_sys::{Socket, SocketAddr};
+use nix::libc::{MSG_DONTWAIT, RTMGRP_LINK};
+use nix::net::if_::InterfaceFlags;
+use onemac_config::ClusterConfig;
+use tokio::sync::watch;
+
+use crate::util::error::{Failure, Result};
+use crate::util::runtime::thread;
+
+/// Minimum interval between two listings, which limits the cost on a host where containers come and go.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// The names of the interfaces that are up, or `None` until a configuration tracks one.
+#[derive(Default)]
+pub struct LinkWatch(Option<watch::Receiver<BTreeSet<String>>>);
+
+impl LinkWatch {
+    /// Starts watching if the configuration is the first to need it, and then returns the interfaces that are up.
+    pub fn reconfigure(&mut self, config: &ClusterConfig) -> Result<Option<BTreeSet<String>>> {
+        if self.0.is_some() || config.services.iter().all(|service| service.track_interfaces.is_empty()) {
+            return Ok(None);
+        }
+        // Subscribe before the first listing, so that no change is missed.
+        let socket = subscribe().map_err(cannot!("watch the tracked interfaces"))?;
+        let up = interfaces_up().map_err(cannot!("list the interfaces"))?;
+        let (sender, receiver) = watch::channel(up.clone());
+        thread("links", move || report_changes(&socket, &sender))?;
+        self.0 = Some(receiver);
+        Ok(Some(up))
+    }
+
+    /// Waits for a change, and returns the interfaces that are up. Never completes if none is tracked.
+    pub async fn changed(&mut self) -> Result<BTreeSet<String>> {
+        let Some(up) = &mut self.0 else { return std::future::pending().await };
+        up.changed().await.map_err(|_| Failure::failed("the link watch thread exited unexpectedly"))?;
+        Ok(up.borrow_and_update().clone())
+    }
+}
+
+fn subscribe() -> io::Result<Socket> {
+    let mut socket = Socket::new(NETLINK_ROUTE)?;
+    socket.bind(&SocketAddr::new(0, RTMGRP_LINK as u32))?;
+    Ok(socket)
+}
+
+fn report_changes(socket: &Socket, sender: &watch::Sender<BTreeSet<String>>) {
+    let receive = |flags| socket.recv(&mut &mut [0; 64][..], flags);
+    while !sender.is_closed() {
+        // The contents do not matter, and neither does an error that says that messages were lost.
+        let _ = receive(0);
+        while receive(MSG_DONTWAIT).is_ok() {}
+        loop {
+            let listed = interfaces_up().map(|up| {
+                sender.send_if_modified(|known| std::mem::replace(known, up) != *known);
+            });
+            std::thread::sleep(PAUSE);
+            if listed.is_ok() {
+                break;
+            }
+        }
+    }
+}
+
+/// Returns the interfaces that are administratively up and operational, which is also keepalived's test.
+fn interfaces_up() -> io::Result<BTreeSet<String>> {
+    let all = nix::ifaddrs::getifaddrs()?;
+    let up = all.filter(|it| it.flags.contains(InterfaceFlags::IFF_UP | InterfaceFlags::IFF_RUNNING));
+    Ok(up.map(|it| it.interface_name).collect())
+}

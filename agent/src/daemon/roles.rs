@@ -1,0 +1,101 @@
+//! Reports this host's roles as events, and queues their hooks.
+
+mod hook_thread;
+
+use std::collections::BTreeMap;
+
+use onemac_config::Role;
+use onemac_decisions::agent::Agent;
+use onemac_decisions::roles::{Roles, Transition};
+
+use self::hook_thread::{Finished, HookThread};
+use super::context::Context;
+use crate::observe::conditions::LocalFault;
+use crate::observe::conditions::codes::service::ROLE_HOOK_FAILED;
+use crate::observe::events::{Kind, Level, NewEvent};
+use crate::util::error::Result;
+
+/// This host's roles, and the state of their hooks.
+pub struct RoleReporter {
+    roles: Roles,
+    hooks: HookThread,
+    /// For each service whose most recent hooks failed, the first failure.
+    failures: BTreeMap<String, LocalFault>,
+}
+
+impl RoleReporter {
+    /// `continued` is true if this agent resumes the previous agent's incarnation, and with it its roles.
+    pub fn new(context: &Context, continued: bool) -> Result<Self> {
+        let (hooks, completed) = HookThread::start(&context.run_dir, continued)?;
+        Ok(RoleReporter { roles: Roles::resuming(completed), hooks, failures: BTreeMap::new() })
+    }
+
+    pub fn get(&self, service: &str) -> Option<Role> {
+        self.roles.get(service)
+    }
+
+    /// Reports role changes. Call this after every step of the agent.
+    pub fn update(&mut self, context: &Context, agent: &Agent, is_link_up: bool) {
+        let transitions = self.roles.update(agent, is_link_up);
+        self.report(context, transitions);
+    }
+
+    /// Gives up all roles. Call this repeatedly before the agent exits, for as long as hooks are pending.
+    pub fn stop(&mut self, context: &Context) {
+        let transitions = self.roles.stop(&context.config);
+        self.report(context, transitions);
+    }
+
+    /// Returns whether a hook is running or waiting to run.
+    pub fn has_pending_hooks(&self) -> bool {
+        self.hooks.is_busy()
+    }
+
+    fn report(&mut self, context: &Context, transitions: Vec<Transition>) {
+        for transition in transitions {
+            if transition.is_event {
+                context.warnings.events().emit(event(&transition));
+            }
+            let service = context.config.service(&transition.service);
+            if !transition.hooks.is_empty() || service.is_some_and(|it| !it.role_hooks.is_empty()) {
+                self.hooks.queue(transition);
+            } else if self.failures.remove(&transition.service).is_some() {
+                self.update_warning(context);
+            }
+        }
+        while let Some(Finished { transition, failure }) = self.hooks.poll() {
+            let Transition { service, role, hooks, .. } = transition;
+            match failure {
+                None if hooks.is_empty() => continue,
+                None => {
+                    tracing::info!("the `{role}` hooks of service {service} have finished");
+                    self.failures.remove(&service);
+                }
+                Some((command, error)) => {
+                    self.failures.insert(
+                        service.clone(),
+                        LocalFault::RoleHookFailed { service, role, command, error },
+                    );
+                }
+            }
+            self.update_warning(context);
+        }
+    }
+
+    fn update_warning(&self, context: &Context) {
+        context.warnings.set_fault(&ROLE_HOOK_FAILED, self.failures.values().next().cloned());
+    }
+}
+
+fn event(Transition { service, role, .. }: &Transition) -> NewEvent {
+    let (kind, text) = match role {
+        Role::Active => (Kind::ServiceActive, format!("this host is active for service {service}")),
+        Role::Standby => (Kind::ServiceStandby, format!("this host is standby for service {service}")),
+        Role::Fault => (
+            Kind::ServiceStandby,
+            format!("this host is not active for service {service} because of a fault"),
+        ),
+        Role::Stopped => (Kind::ServiceStandby, format!("this host has stopped serving service {service}")),
+    };
+    NewEvent::new(kind, Level::Info, text).service(service)
+}
