@@ -176,10 +176,28 @@ pub(super) fn delete_server_entries(
     vips: &[IpAddr],
     servers: &[FailedServer],
 ) -> Result<usize, Error> {
+    delete_entries(socket, |entry| tuple_to_delete(entry, vips, servers))
+}
+
+/// Deletes the conntrack entries of the connections that `is_selected` accepts, and returns their number.
+pub(super) fn delete_connections(
+    socket: &mut Socket,
+    vips: &[IpAddr],
+    is_selected: &dyn Fn(&Connection) -> bool,
+) -> Result<usize, Error> {
+    delete_entries(socket, |entry| {
+        let found = connection(entry, Duration::ZERO)?;
+        let found = found.clone().oriented_to_vip(vips).unwrap_or(found);
+        attribute(entry, CTA_TUPLE_ORIG).filter(|_| is_selected(&found)).map(<[u8]>::to_vec)
+    })
+}
+
+/// Deletes the entries for which `select` returns the original-direction tuple.
+fn delete_entries(socket: &mut Socket, select: impl Fn(&[u8]) -> Option<Vec<u8>>) -> Result<usize, Error> {
     let mut found = Vec::new();
     let nfgenmsg = [libc::AF_UNSPEC as u8, 0, 0, 0];
     socket.dump("list the connections", Object::Conntrack, GET, &nfgenmsg, &mut |payload| {
-        let original = payload.get(NFGENMSG..).and_then(|entry| tuple_to_delete(entry, vips, servers));
+        let original = payload.get(NFGENMSG..).and_then(&select);
         found.extend(payload.first().copied().zip(original));
     })?;
     for (family, original) in &found {
@@ -187,12 +205,7 @@ pub(super) fn delete_server_entries(
         let header = [len.to_ne_bytes(), (CTA_TUPLE_ORIG | NESTED).to_ne_bytes()].concat();
         let message = [&[*family, 0, 0, 0], &header[..], original].concat();
         // It is not an error if the entry has expired in the meantime.
-        socket.send_command(
-            "delete the conntrack entry of a real server's client",
-            Object::Conntrack,
-            DELETE,
-            &message,
-        )?;
+        socket.send_command("delete a client's conntrack entry", Object::Conntrack, DELETE, &message)?;
     }
     Ok(found.len())
 }

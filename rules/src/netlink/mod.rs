@@ -227,6 +227,18 @@ impl Netfilter {
         conntrack::delete_server_entries(&mut self.socket, vips, servers)
     }
 
+    /// Deletes the conntrack entries of the connections that `is_selected` accepts, and returns their number.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel cannot list or delete the entries.
+    pub fn delete_connections(
+        &mut self,
+        vips: &[IpAddr],
+        is_selected: &dyn Fn(&Connection) -> bool,
+    ) -> Result<usize, Error> {
+        conntrack::delete_connections(&mut self.socket, vips, is_selected)
+    }
+
     /// Whether any of our tables exists.
     pub fn exists(&mut self) -> Result<bool, Error> {
         Ok(!self.existing_tables(None)?.is_empty())
