@@ -186,6 +186,9 @@ impl Agent {
             Input::Health { service, health_failure: ill @ None } => {
                 *ill = self.healths.unhealthy_reason(service)
             }
+            Input::Health { service, health_failure: Some(why) } => {
+                *why = self.healths.link_failure(service).unwrap_or_else(|| take(why));
+            }
             Input::Mac(mac) => self.frames.set_mac(*mac),
             _ => {}
         }
@@ -207,6 +210,19 @@ impl Agent {
         if let Some(input) = self.healths.set_forwarding_error(service, ill) {
             self.handle(now, input);
         }
+    }
+
+    /// Records which of this host's interfaces are up. This is only needed if a service has `track_interfaces`.
+    pub fn set_links(&mut self, now: Time, up: BTreeSet<String>) {
+        self.healths.set_links(now, up).into_iter().for_each(|input| self.handle(now, input));
+    }
+
+    /// Returns the services whose connections in moved slices must be given up, because this host has lost a link.
+    pub fn abandoned_services(&self, now: Time) -> BTreeSet<String> {
+        let moved = self.moving_slices().keys().cloned();
+        moved
+            .filter(|name| self.healths.abandons_connections(now, &self.node, self.configs.active(), name))
+            .collect()
     }
 
     /// Processes a batch of messages from other hosts. A single report acknowledges them all.

@@ -35,7 +35,7 @@ pub const ROLE_STANDBY: &str = "standby: ";
 
 /// Returns whether this reason for not serving indicates a problem. The other reasons occur in a healthy cluster.
 pub fn is_fault(reason: &str) -> bool {
-    ![NOT_YET_CHECKED, AWAITING_PREEMPT_DELAY].contains(&reason) && !reason.starts_with(ROLE_STANDBY)
+    crate::unhealthy::Unhealthy::decode(reason).is_fault()
 }
 
 /// Returns whether the service's own health check applies to this host. If the service has real servers, this is only

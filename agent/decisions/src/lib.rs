@@ -20,3 +20,4 @@ pub mod operator;
 pub mod reachability;
 pub mod refusal;
 pub mod unhealthy;
+pub mod roles;

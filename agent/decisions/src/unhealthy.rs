@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use crate::health::{AWAITING_PREEMPT_DELAY, HELD_DOWN, NOT_YET_CHECKED};
+use crate::health::{AWAITING_PREEMPT_DELAY, HELD_DOWN, NOT_YET_CHECKED, ROLE_STANDBY};
 
 /// Why a service or a real server gets no clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +17,8 @@ pub enum Unhealthy<'a> {
     PreemptDelay,
     /// The check passes again, but has failed so often that the service is held down.
     Flapping,
+    /// The role check failed with this error, so the host is a standby.
+    Standby(&'a str),
     /// The check failed with this error.
     Failed(&'a str),
 }
@@ -28,21 +30,27 @@ impl<'a> Unhealthy<'a> {
             NOT_YET_CHECKED => Self::Pending,
             AWAITING_PREEMPT_DELAY => Self::PreemptDelay,
             HELD_DOWN => Self::Flapping,
-            error => Self::Failed(error),
+            error => error.strip_prefix(ROLE_STANDBY).map_or(Self::Failed(error), Self::Standby),
         }
     }
 
     /// Returns the string that represents this reason in messages between hosts and in JSON.
-    pub fn encode(self) -> &'a str {
+    pub fn encode(self) -> String {
         match self {
-            Self::Pending => NOT_YET_CHECKED,
-            Self::PreemptDelay => AWAITING_PREEMPT_DELAY,
-            Self::Flapping => HELD_DOWN,
-            Self::Failed(error) => error,
+            Self::Pending => NOT_YET_CHECKED.into(),
+            Self::PreemptDelay => AWAITING_PREEMPT_DELAY.into(),
+            Self::Flapping => HELD_DOWN.into(),
+            Self::Standby(error) => format!("{ROLE_STANDBY}{error}"),
+            Self::Failed(error) => error.into(),
         }
     }
 
-    /// Returns whether this state indicates a problem. The other states occur during every normal startup.
+    /// Returns whether the host is a standby, which is shown as healthy although it cannot serve.
+    pub fn is_standby(self) -> bool {
+        matches!(self, Self::Standby(_))
+    }
+
+    /// Returns whether this state indicates a problem. The other states occur in a healthy cluster.
     pub fn is_fault(self) -> bool {
         matches!(self, Self::Flapping | Self::Failed(_))
     }
@@ -55,6 +63,7 @@ impl fmt::Display for Unhealthy<'_> {
             Self::PreemptDelay => "healthy, waiting for `preempt_delay` to expire",
             Self::Flapping => "the health check passes again but is flapping, so it is held down",
             Self::Failed(error) => error,
+            Self::Standby(error) => return write!(f, "standby (role check: {error})"),
         })
     }
 }

@@ -254,7 +254,7 @@ impl Selector {
                 let Some(known) = self.known.get_mut(&key) else { continue };
                 let reason = known.failure_reason(server, backends, (&self.hosts, heard), now);
                 let is_fault = reason.is_some_and(Unhealthy::is_fault);
-                let why = reason.map(|reason| reason.encode().to_owned());
+                let why = reason.map(Unhealthy::encode);
                 server.healthy = why.is_none();
                 server.slow_start_progress =
                     slow_start_progress(known.recovered_at, backends.slow_start, now);
@@ -313,7 +313,7 @@ impl Selector {
                 .map(|all| if is_silent { "no server (`all_failed: silent`)".into() } else { all });
             let answering = format!("{healthy} of {} real servers are healthy", listed.len());
             let why = match &last_resort {
-                _ if begins => Unhealthy::Pending.encode().to_owned(),
+                _ if begins => Unhealthy::Pending.encode(),
                 None => answering,
                 Some(who) => format!("{answering}; new connections go to {who}"),
             };

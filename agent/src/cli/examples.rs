@@ -66,6 +66,7 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
         ],
     ),
     ("resume", &[("onemac resume --host ns2", "Put ns2 back in service")]),
+    ("switchover", &[("onemac switchover lb2 --service dhcp", "Make lb2 the active host of dhcp")]),
     ("weight", &[("onemac weight ns2 3", "Give ns2 three times the share of a host with weight 1")]),
     ("backend list", &[("onemac backend list --service web", "List the real servers of web")]),
     (
@@ -165,6 +166,7 @@ pub(crate) const RELATED: &[(&str, &[&str])] = &[
     ("top", &["status"]),
     ("drain", &["resume", "weight"]),
     ("resume", &["drain"]),
+    ("switchover", &["drain", "resume"]),
     ("weight", &["drain"]),
     ("backend", &["realserver", "import"]),
     ("reload", &["apply", "check", "status"]),

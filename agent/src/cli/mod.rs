@@ -270,6 +270,20 @@ pub enum Command {
         #[command(flatten)]
         run_dir: RunDir,
     },
+    /// Make a host the active one for a service with `mode: single`, and wait until it serves.
+    ///
+    /// The service is drained on the hosts that are in the way, and resumed there afterwards. With `preempt`, it stays
+    /// drained on the more preferred hosts, because they would otherwise take it back.
+    Switchover {
+        /// The host that should become active.
+        host: String,
+        /// The service; needed if there are several with `mode: single`.
+        #[arg(long, value_name = "NAME")]
+        service: Option<String>,
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
     /// Change a host's weight until it reboots or its weight is changed in the configuration.
     Weight {
         /// The host to change.
@@ -309,7 +323,7 @@ pub enum Command {
     /// Distribute a config file to all running hosts and activate it on all of them or none.
     ///
     /// Each host keeps its previous file as cluster.yaml.former. If any host rejects the new file, the others roll
-    /// back. The secret is not distributed. Other hosts reject a file that adds an `on_event` or `exec` command; copy
+    /// back. The secret is not distributed. Other hosts reject a file that adds a hook or an `exec` check; copy
     /// such a file manually and run `onemac reload`.
     Apply {
         /// The config file.

@@ -302,6 +302,9 @@ pub struct Service {
     pub name: String,
     /// Mode of the service: `shared`, `single` or `off`.
     pub mode: String,
+    /// With `mode: single`, this host's role: `active`, `standby`, `fault` or `stopped`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub role: Option<String>,
     /// Number of slices that this host's kernel accepts.
     pub owned: u32,
     /// Number of slices that have been handed over but may still have connections on this host.

@@ -8,11 +8,13 @@ use onemac_core::connection_lists::{ConnectionLists, List, StoreOutcome};
 use onemac_core::node::{ConntrackScan, Input, Node};
 use onemac_core::report::{Claims, Stamp};
 use onemac_core::view::ConfigId;
+use onemac_decisions::agent::Agent;
 use onemac_rules::MAX_REMOTE_CONNECTIONS;
 
 use super::conntrack_scan::{Clients, ConntrackScanner};
 use super::context::Context;
 use crate::gossip::peer_message::{ConnectionList, PeerMessage};
+use crate::util::clock;
 use crate::util::error::Result;
 
 /// Maximum number of clients per message, unless a single slice has more. At up to 20 bytes per client, a message needs
@@ -37,8 +39,9 @@ impl Connections {
         })
     }
 
-    pub fn scan(&mut self, context: &Context, node: &Node) {
-        self.scanner.start(context, node.config(), self.lists.has_pending_requests());
+    pub fn scan(&mut self, context: &Context, agent: &Agent) {
+        let abandoned = agent.abandoned_services(clock::now());
+        self.scanner.start(context, agent.config(), self.lists.has_pending_requests(), abandoned);
     }
 
     /// Responds to all pending requests from a scan, provided that its clients were grouped by the services of the

@@ -50,6 +50,8 @@ struct Scan {
     seed: u32,
     id: ConfigId,
     with_clients: bool,
+    /// Services whose connections are deleted instead of being counted.
+    abandoned: BTreeSet<String>,
 }
 
 /// Schedules conntrack scans and holds the latest result.
@@ -93,11 +95,17 @@ impl ConntrackScanner {
     }
 
     /// Starts a scan on the scanner thread, because listing many connections is slow.
-    pub fn start(&mut self, context: &Context, id: ConfigId, with_clients: bool) {
+    pub fn start(
+        &mut self,
+        context: &Context,
+        id: ConfigId,
+        with_clients: bool,
+        abandoned: BTreeSet<String>,
+    ) {
         self.running = true;
         self.due = None;
         let (config, seed) = (context.config.clone(), context.secrets.hash_seed());
-        let _ = self.scans.send(Scan { config, seed, id, with_clients });
+        let _ = self.scans.send(Scan { config, seed, id, with_clients, abandoned });
     }
 
     /// Waits for the next scan result and converts it for the core.
@@ -131,7 +139,7 @@ impl ConntrackScanner {
 /// kernel finish cleaning up earlier transactions, which blocks new transactions for every process on the machine.
 fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSender<ScanResult>) {
     let mut socket = None;
-    while let Ok(Scan { config, seed, id, with_clients }) = inbox.recv() {
+    while let Ok(Scan { config, seed, id, with_clients, abandoned }) = inbox.recv() {
         let at = clock::now();
         let connections = socket.take().map_or_else(Rules::open, Ok).and_then(|mut rules| {
             let connections = rules.connections(&config.vips, config.router)?;
@@ -142,11 +150,27 @@ fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSende
         let found = found.map(|mut connections| {
             let own = if config.router { addresses::list(None).collect() } else { BTreeSet::new() };
             let sessions = setup::connection_tracking(&config).sessions;
-            connections.retain(|c| {
+            let needs_slice = |c: &Connection| {
                 let stays = || c.is_live() && sessions.contains(service_of(&config, c));
-                is_from_outside(&config.vips, &own, (c.client, c.vip))
+                (config.router || config.vips.contains(&c.vip))
+                    && is_from_outside(&config.vips, &own, (c.client, c.vip))
                     && (c.protocol == Protocol::Tcp || stays())
-            });
+            };
+            connections.retain(needs_slice);
+            let is_abandoned = |c: &Connection| {
+                !abandoned.is_empty() && abandoned.contains(service_of(&config, c)) && needs_slice(c)
+            };
+            // With the entries left in place, this host would accept those sessions again when their slices return,
+            // although another host has them by then.
+            if let Some(rules) = socket.as_mut().filter(|_| connections.iter().any(is_abandoned)) {
+                match rules.delete_connections(&config.vips, &is_abandoned) {
+                    Ok(count) => {
+                        tracing::info!("gave up {count} connections because this host has lost a link")
+                    }
+                    Err(error) => tracing::warn!("{error}"),
+                }
+                connections.retain(|c| !is_abandoned(c));
+            }
             let slice = |c: &Connection| service_and_slice(&config, seed, c);
             let clients = with_clients.then(|| (id, clients(&connections, slice)));
             (living(&connections, slice), clients)

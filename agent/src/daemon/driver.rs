@@ -4,6 +4,7 @@ mod config;
 mod inputs;
 mod outputs;
 mod requests;
+mod roles;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use super::checks::Checks;
 use super::connection_lists::Connections;
 use super::context::Context;
 use super::housekeeping::Housekeeping;
+use super::link_watch::LinkWatch;
 use super::probes::Probes;
 use super::real_servers::RealServers;
 use super::run_files::RunFiles;
@@ -60,6 +62,7 @@ pub struct Driver {
     pub transports: Transports,
     pub probes: Probes,
     pub checks: Checks,
+    pub links: LinkWatch,
     pub real_servers: RealServers,
     pub connections: Connections,
     pub files: RunFiles,
@@ -71,6 +74,7 @@ impl Driver {
     /// Runs the event loop until the agent exits or a fatal error occurs.
     pub async fn drive(mut self, inputs: Inputs) -> Result<ExitState> {
         let ended = self.run(inputs).await;
+        self.stop_roles().await;
         self.files.recorder.finish(RECORDER_FLUSH_TIMEOUT);
         ended?;
         let serves_on = self.agent.lease_until.is_some_and(|until| until > clock::now());
@@ -113,6 +117,10 @@ impl Driver {
                     let (outcome, now) = (outcome?, self.now());
                     self.housekeeping.counts.record_check(&outcome);
                     self.agent.record_check(now, outcome.at, outcome.service, outcome.result);
+                }
+                up = self.links.changed() => {
+                    let (up, now) = (up?, self.now());
+                    self.agent.set_links(now, up);
                 }
                 () = until(self.probes.due(&self.context, &self.agent)) => {}
                 () = until(self.real_servers.due()) => self.sync_next_host(),

@@ -12,10 +12,12 @@ use super::context::Context;
 use super::event_counts::EventCounts;
 use super::event_log::EventLog;
 use super::local_checks::LocalChecks;
+use super::roles::RoleReporter;
 use super::systemd::Systemd;
 use crate::kernel::Kernel;
 use crate::observe::log::Losses;
 use crate::observe::observers::Observers;
+use crate::util::error::Result;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -23,6 +25,7 @@ pub struct Housekeeping {
     pub systemd: Systemd,
     pub counts: EventCounts,
     pub observers: Observers,
+    pub roles: RoleReporter,
     event_log: EventLog,
     surroundings: LocalChecks,
     announcements: Announcements,
@@ -31,11 +34,12 @@ pub struct Housekeeping {
 }
 
 impl Housekeeping {
-    pub fn new(now: Time, context: &Context) -> Self {
+    pub fn new(now: Time, context: &Context, continued: bool) -> Result<Self> {
         let events = context.warnings.events();
         let mut observers = Observers::default();
         observers.start(&context.config, context.run_dir.clone(), events.initial_id());
-        Housekeeping {
+        Ok(Housekeeping {
+            roles: RoleReporter::new(context, continued)?,
             systemd: Systemd::open(now),
             counts: EventCounts::new(),
             observers,
@@ -44,7 +48,7 @@ impl Housekeeping {
             announcements: Announcements::default(),
             losses: Losses::default(),
             due: now,
-        }
+        })
     }
 
     /// Applies a new configuration, in which observers, addresses and ports may have changed.

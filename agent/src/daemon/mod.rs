@@ -10,11 +10,13 @@ mod event_counts;
 pub mod event_log;
 mod housekeeping;
 mod leaving;
+mod link_watch;
 mod local_checks;
 mod probes;
 mod protocol;
 mod real_servers;
 mod restart;
+mod roles;
 pub mod run_files;
 mod secrets;
 mod signals;
@@ -43,6 +45,7 @@ use self::connection_lists::Connections;
 use self::context::Context;
 use self::driver::{Driver, ExitState, Inputs, NoticeSources, Requests};
 use self::housekeeping::Housekeeping;
+use self::link_watch::LinkWatch;
 use self::probes::Probes;
 use self::real_servers::RealServers;
 pub use self::restart::close_inherited;
@@ -272,11 +275,12 @@ async fn serve(
         transports,
         probes,
         checks: Checks::default(),
+        links: LinkWatch::default(),
         real_servers,
         connections: Connections::new()?,
         files,
         requests: Requests::default(),
-        housekeeping: Housekeeping::new(clock::now(), &context),
+        housekeeping: Housekeeping::new(clock::now(), &context, continued)?,
         context,
     };
     driver.update_network_info();

@@ -185,7 +185,8 @@ impl Snapshot<'_> {
             moving: s.moving,
             unsettled: s.unsettled,
             drained: s.drained,
-            healthy: why.is_none(),
+            role: self.housekeeping.roles.get(&s.name).map(|role| role.to_string()),
+            healthy: why.as_deref().map(Unhealthy::decode).is_none_or(Unhealthy::is_standby),
             why,
             held_down_s: self
                 .agent
@@ -261,7 +262,8 @@ impl Snapshot<'_> {
         let eligible =
             matches!(ineligible, None | Some(NoDelivery | LinkedService | Ineligible::Unhealthy | Standby));
         let moving = Some(h.report.moving.get(service).filter(|_| h.alive).map_or(0, SliceSet::len));
-        ServiceEligibility { eligible, healthy: reason.is_none(), why, moving }
+        let healthy = reason.as_deref().map(Unhealthy::decode).is_none_or(Unhealthy::is_standby);
+        ServiceEligibility { eligible, healthy, why, moving }
     }
 
     /// Returns the slices that have been handed over, with their remaining connections.

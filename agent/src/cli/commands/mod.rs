@@ -17,6 +17,7 @@ mod replay;
 mod run;
 mod slices;
 mod status;
+mod switchover;
 mod top;
 mod verdict;
 
@@ -91,6 +92,9 @@ pub fn execute(command: Command) -> Result<()> {
         Command::Drain { host, service, wait, run_dir, .. } => admin::drain(&run_dir, host, service, wait),
         Command::Resume { host, service, run_dir, .. } => {
             admin::send_admin_command(&run_dir, host, AdminCommand::Resume { service })
+        }
+        Command::Switchover { host, service, run_dir } => {
+            switchover::switchover(&run_dir, &host, service.as_deref())
         }
         Command::Weight { host, weight, run_dir } => {
             admin::send_admin_command(&run_dir, Some(host), AdminCommand::Weight { weight })

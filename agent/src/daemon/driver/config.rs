@@ -136,6 +136,10 @@ impl Driver {
     /// agent's incarnation.
     pub fn reconfigure_services(&mut self, continued: bool) -> Result<()> {
         self.real_servers.reconfigure(&self.context, &self.kernel, &self.path.name, continued)?;
+        if let Some(up) = self.links.reconfigure(&self.context.config)? {
+            let now = self.now();
+            self.agent.set_links(now, up);
+        }
         self.checks.reconfigure(&self.context)
     }
 
@@ -166,6 +170,11 @@ impl Driver {
     /// Returns an error if a new agent would be unable to resume this incarnation.
     pub(super) fn can_restart(&self) -> Result<()> {
         self.agent.ensure_restartable(clock::now(), setup::load_config(&self.context.file).ok())?;
+        if self.housekeeping.roles.has_pending_hooks() {
+            return Err(Failure::failed(
+                "a role hook is running, and a restart would kill it; try again when it has finished",
+            ));
+        }
         // A new agent would refuse to start while it conflicts with IPVS virtual services created by other software.
         if let Some(Warning { what, .. }) = self.context.warnings.get("ipvs") {
             return Err(failed!("{what}; fix that first"));

@@ -54,6 +54,7 @@ impl Driver {
             }
         }
         self.files.record(&mut self.agent, &self.context);
+        self.housekeeping.roles.update(&self.context, &self.agent, self.path.up);
     }
 
     fn act(&mut self, action: Action) {

@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use onemac_config::Role;
+
 use super::codes::{Code, host, network, service};
 use super::text::Text;
 
@@ -13,6 +15,7 @@ pub enum LocalFault {
     LogBlocked,
     LogLinesDropped { count: u64 },
     EventHookFailed { error: String, undelivered: u64 },
+    RoleHookFailed { service: String, role: Role, command: String, error: String },
     MetricsUnavailable { error: String },
     IpvsUpdateFailed { error: String },
     IpvsTimeoutsNotSet { error: String },
@@ -27,6 +30,7 @@ impl LocalFault {
             Self::MemoryNotLocked { .. } => &host::MEMORY_NOT_LOCKED,
             Self::LogBlocked | Self::LogLinesDropped { .. } => &host::LOG_LINES_DROPPED,
             Self::EventHookFailed { .. } => &host::EVENT_HOOK_FAILED,
+            Self::RoleHookFailed { .. } => &service::ROLE_HOOK_FAILED,
             Self::MetricsUnavailable { .. } => &host::METRICS_UNAVAILABLE,
             Self::IpvsUpdateFailed { .. } => &service::IPVS_UPDATE_FAILED,
             Self::IpvsTimeoutsNotSet { .. } => &service::IPVS_TIMEOUTS_NOT_SET,
@@ -63,6 +67,10 @@ impl LocalFault {
                     "the `on_event` command is failing: {error}; {undelivered} events have not been delivered"
                 ),
                 "test the command by hand, with a line from `onemac events --json` on its standard input",
+            ),
+            Self::RoleHookFailed { service, role, command, error } => Text::new(
+                format!("the `{role}` hook of service {service} failed: {command}: {error}"),
+                "fix the cause, then run `onemac restart` to run the hook again",
             ),
             Self::MetricsUnavailable { error } => Text::new(
                 format!("metrics and the status page are unavailable: {error}"),

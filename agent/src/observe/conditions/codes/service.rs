@@ -22,6 +22,13 @@ codes! {
         "Start another host, put one back in service with `onemac resume` or `onemac weight`, or fix the service on \
          one of them.";
 
+    ROLE_HOOK_FAILED "role-hook-failed" ["role_hooks"]
+        "A role hook has failed"
+        "A command in a service's `role_hooks` failed or timed out when this host took on its current role. The role \
+         has changed regardless, so the host may be active without its server running, or the other way round."
+        "Fix the cause. On a host that is serving, `onemac restart` then runs the hooks again. Otherwise run the command \
+         by hand. The warning is cleared when the service's hooks next succeed.";
+
     SERVER_SETUP "server-setup" []
         "A local server or setting does not suit the VIP"
         "A server on this host is not listening on the VIP or would reply from the wrong source address, or a \
