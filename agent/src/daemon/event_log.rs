@@ -140,6 +140,9 @@ impl EventLog {
                 let key = (host(event).cloned(), service(event).cloned().unwrap_or_default());
                 return match health_failure {
                     None => self.unhealthy.remove(&key).then_some(Kind::ServiceHealthy),
+                    Some(why) if Unhealthy::decode(why).is_standby() => {
+                        self.unhealthy.remove(&key).then_some(Kind::ServiceHealthy)
+                    }
                     Some(why) if !Unhealthy::decode(why).is_fault() => None,
                     Some(_) => self.unhealthy.insert(key).then_some(Kind::ServiceUnhealthy),
                 };

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use onemac_config::{Keyword, Role};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, text};
 use prometheus_client::metrics::MetricType;
@@ -76,6 +77,11 @@ const METRICS: &[Metric] = &[
     }),
     metric("onemac_service_slices", "Total number of slices of a service across the cluster; absent if the service is off", |s| {
         each(s.services.iter().filter(|v| v.mode != "off"), |v| ([("service", v.name.clone())], f64::from(s.slices)))
+    }),
+    metric("onemac_service_role", "Role of this host in a service with `mode: single`: 1 for the current role, 0 for the others", |s| {
+        all(s.services.iter().filter(|v| v.role.is_some()), |v| each(Role::ALL, |role| {
+            ([("service", v.name.clone()), ("role", role.to_string())], f64::from(v.role.as_deref() == Some(role.as_str())))
+        }))
     }),
     metric("onemac_slices_acquired_total", "Number of slices that this host has taken over", |s| plain(s.counters.slices_acquired)),
     metric("onemac_slices_released_total", "Number of slices that this host has released", |s| plain(s.counters.slices_released)),

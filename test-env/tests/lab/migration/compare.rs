@@ -76,10 +76,12 @@ fn run(setup: &Setup, program: Program) -> Result<()> {
     }
     let probe = Probe::new(&lab, setup.clients)?;
     let mut stages = if program == Program::Onemac { setup.onemac } else { setup.keepalived }.split(' ');
+    let mut notified = setup.notified.split_whitespace();
     // Waits for the next stage, and returns the index of the host that serves the first VIP.
     let mut expect = |stage: &str| {
         let expected = stages.next().context("too few stages")?;
         probe.wait_for(expected, stage)?;
+        notified.next().map_or(Ok(()), |states| wait_for_scripts(&lab, states, stage))?;
         anyhow::Ok(lab.hosts().iter().position(|host| expected.starts_with(&host.name())).unwrap_or(0))
     };
 
@@ -114,6 +116,18 @@ fn run(setup: &Setup, program: Program) -> Result<()> {
     nodes.push(Node::power_on(host, setup, program)?);
     settle()?;
     expect("after the host booted again").map(drop)
+}
+
+/// Waits until each host's notify scripts have recorded the expected state, which they store as the alias of `lo`.
+fn wait_for_scripts(lab: &Lab, states: &str, stage: &str) -> Result<()> {
+    let have_run = || {
+        for (host, state) in lab.hosts().iter().zip(states.chars()).filter(|(_, state)| *state != '?') {
+            let link = host.netns().ip("link show lo")?;
+            ensure!(link.contains(&format!("alias {state}")), "{}: {link}", host.name());
+        }
+        Ok(true)
+    };
+    lab.wait_until(&format!("the scripts to record `{states}` {stage}"), PATIENCE, have_run).map(drop)
 }
 
 /// Imports the nodes' files, checks the exit code, and installs the config unchanged except for a longer lease.

@@ -17,6 +17,9 @@ pub struct Setup {
     pub options: &'static [&'static str],
     pub keepalived: &'static str,
     pub onemac: &'static str,
+    /// For each stage, the first letter of the state that each host's notify scripts have recorded, or `?` for a host
+    /// that is off. The same is expected of both programs.
+    pub notified: &'static str,
     /// The note that the import must print when it exits with code 1. If this is `None`, the import must exit with code
     /// 0.
     pub note: Option<&'static str>,
@@ -44,7 +47,7 @@ pub enum Fault {
 }
 
 /// The setups that run in the regular test suite. They cover the most likely importer mistakes.
-pub const REGULAR: &str = "gateway,own-real-server,shared-file,second-subnet,weight-too-small";
+pub const REGULAR: &str = "gateway,own-real-server,shared-file,second-subnet,weight-too-small,notify";
 
 const TWO_VIPS: Clients = Routed(&["192.0.2.53", "192.0.2.54"]);
 const FAILS_BACK: &str = "h1 h2 h1";
@@ -81,13 +84,18 @@ pub fn all() -> Vec<Setup> {
         Setup { options: &["--router"], ..same("gateway", FAULT_STATE).clients(Lan).fault(Uplink) },
         Setup { options: &["--router"], ..same("gateway-script", WEIGHTED).clients(Lan).fault(Service) },
         same("own-real-server", FAILS_BACK),
+        Setup { options: &["--no-router"], ..same("weighted-interface", WEIGHTED).fault(Uplink) },
+        Setup { options: &["--no-router"], ..same("interface-and-script", FAULT_STATE).fault(Uplink) },
+        Setup { notified: "MB FM FF FM MB ?M MB", ..same("notify", FAULT_STATE).fault(Service) },
+        Setup { notified: "MB BM MB BM MB ?M MB", ..same("notify-general", WEIGHTED).fault(Service) },
+        Setup { notified: "MB ?M BM", ..same("notify-sync-group", "h1+h1 h2+h2 h2+h2").clients(TWO_VIPS) },
         differs("weight-too-small", NEVER_MOVES, WEIGHTED, "only lowers the priority to 130").fault(Service),
         differs("weight-with-nopreempt", "h1 h1 h1 h1 h1 h2 h2", "h1 h2 h2 h2 h2 h1 h1", "with `nopreempt`")
             .fault(Service),
         differs("weight-in-sync-group", NEVER_MOVES, WEIGHTED, "not allowed in a sync group").fault(Service),
         differs("script-on-master-only", "h1 h2 h2 h2 h1 h2 h1", FAULT_STATE, "track different scripts")
             .fault(Service),
-        differs("notify", FAILS_BACK, FAILS_BACK, "this script will not run"),
+        differs("notify-on-master-only", FAILS_BACK, FAILS_BACK, "different notify scripts"),
     ]
 }
 
@@ -101,6 +109,7 @@ fn same(name: &'static str, stages: &'static str) -> Setup {
         options: &[],
         keepalived: stages,
         onemac: stages,
+        notified: "",
         note: None,
     }
 }
