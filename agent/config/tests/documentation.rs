@@ -52,6 +52,8 @@ fn documented_examples_are_valid() {
         "docs/reference/configuration",
         "docs/reference/director",
         "docs/how-to/default-gateway",
+        "docs/how-to/active-standby",
+        "docs/reference/roles",
         "docs/reference/health-checks",
         "docs/reference/events",
         "docs/how-to/director-mode",

@@ -1,6 +1,8 @@
 //! Tests a pair of PostgreSQL servers behind one VIP. The replica replicates from the VIP, and there is only one writer
 //! at a time.
 
+mod role_check;
+
 use std::fs;
 use std::io::Write;
 use std::path::PathBuf;

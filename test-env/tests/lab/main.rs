@@ -48,6 +48,7 @@ mod realserver;
 mod reception;
 mod refusals;
 mod released;
+mod roles;
 mod router;
 mod screenshots;
 mod second_interface;
