@@ -61,6 +61,17 @@ pub fn reset_connections(wanted: &DesiredState, service: &Service) -> io::Result
     Ok(count)
 }
 
+/// Returns whether the kernel can reset connections, by asking it to reset one that cannot exist.
+pub fn is_supported() -> io::Result<bool> {
+    let socket = Socket::new(NETLINK_SOCK_DIAG)?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    match send_request(&socket, (DESTROY, ACK), AF_INET, &[0; IDENTITY], |_| {}) {
+        Err(error) if error.raw_os_error() == Some(Errno::EOPNOTSUPP as i32) => Ok(false),
+        Err(error) if error.raw_os_error() != Some(Errno::ENOENT as i32) => Err(error),
+        _ => Ok(true),
+    }
+}
+
 fn local_end(identity: &[u8; IDENTITY], family: i32) -> (IpAddr, u16) {
     let mut address = [0; 16];
     address.copy_from_slice(&identity[4..20]);

@@ -7,7 +7,7 @@
 
 pub mod addresses;
 pub mod conflict;
-mod connection_reset;
+pub mod connection_reset;
 pub mod conntrack;
 pub mod discovery;
 pub mod ethtool;
