@@ -2,4 +2,5 @@
 
 pub mod instance;
 pub mod secret;
+mod secret_mode;
 pub mod setup;

@@ -13,6 +13,7 @@ use std::path::Path;
 
 pub use onemac_decisions::auth::{Key, SecretId};
 
+use super::secret_mode;
 use crate::util::error::Result;
 use crate::util::random;
 
@@ -35,6 +36,14 @@ pub struct Secrets {
 impl Secret {
     pub fn random() -> Result<Self> {
         Ok(Secret(random::bytes()?))
+    }
+
+    pub fn from_bytes(bytes: [u8; 32]) -> Self {
+        Secret(bytes)
+    }
+
+    pub fn to_bytes(&self) -> [u8; 32] {
+        self.0
     }
 
     /// Returns the secret as written to a file.
@@ -106,7 +115,7 @@ impl Secrets {
         Ok(Secrets { first, second: second.map(|(_, secret)| secret), hash_key })
     }
 
-    /// Reads the secret file, and rejects it if anyone other than its owner can read it.
+    /// Reads the secret file, and rejects it if other users of the host can read it.
     pub fn load(path: &Path) -> Result<Self> {
         let shown = path.display();
         let opened = File::open(path).and_then(|file| file.metadata().map(|metadata| (file, metadata)));
@@ -124,7 +133,7 @@ impl Secrets {
                 "the secret file {shown} is a directory; set `secret_file` to the file created by `onemac keygen`"
             ));
         }
-        if metadata.mode() & 0o077 != 0 {
+        if !secret_mode::is_acceptable(path, metadata.mode()) {
             let mode = metadata.mode() & 0o7777;
             return Err(usage!(
                 "the secret file {shown} is accessible to other users (mode {mode:04o}); run `chmod 600 {shown}`, and \

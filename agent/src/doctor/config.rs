@@ -44,6 +44,9 @@ impl Site<'_> {
     pub async fn check(&self, report: &mut Report) {
         self.check_secret(report);
         self.check_ipvs(report);
+        if self.config.services.iter().any(|service| service.cut_connections) {
+            machine::check_socket_destruction(report);
+        }
         let links = match Links::open() {
             Ok(links) => links,
             Err(error) => {
@@ -101,7 +104,7 @@ impl Site<'_> {
         let path = setup::secret_path(self.file, self.config);
         match Secrets::load(&path) {
             Ok(_) => report.good(
-                format!("the secret file {} is valid, and only its owner can read it", path.display()),
+                format!("the secret file {} is valid, and has safe permissions", path.display()),
                 "anyone who knows the secret can join the cluster and take over clients",
             ),
             Err(error) if is_forbidden(&path) => {

@@ -20,6 +20,8 @@ use crate::kernel::sysctl;
 /// UDP ports whose clients expect no reply or use broadcast: DHCP, NetBIOS, SNMP traps, syslog, flow export and
 /// metrics.
 const ONE_WAY: [u16; 9] = [67, 68, 137, 138, 162, 514, 2055, 6343, 8125];
+/// Programs that bind a container's published port to reserve it. A DNAT rule takes the clients' packets past them.
+const PORT_HOLDERS: [&str; 2] = ["conmon", "dockerd"];
 const DNS: u16 = 53;
 /// Start of the kernel's ephemeral port range. In the `default` service, sockets on these ports are not treated as
 /// servers.
@@ -181,7 +183,8 @@ fn check_listeners(
     }
     let mut warnings: Vec<Warning> = absent.into_iter().map(missing_vip_warning).collect();
     let deaf = wild.iter().filter(|(_, it)| {
-        owners.get(&it.inode).is_some_and(|owner| owner.receives_destination == Some(false))
+        let owner = owners.get(&it.inode).filter(|owner| !PORT_HOLDERS.contains(&owner.program.as_str()));
+        owner.is_some_and(|owner| owner.receives_destination == Some(false))
     });
     let mut told = BTreeSet::new();
     warnings.extend(
@@ -252,6 +255,15 @@ mod tests {
     /// Returns the warnings for a host with the given (protocol, address, port) sockets, all owned by one process.
     /// `learns` is whether that process receives each datagram's destination address.
     fn warnings_for(services: &str, sockets: &[(Protocol, &str, u16)], learns: bool) -> Vec<String> {
+        warnings_about("openvpn", services, sockets, learns)
+    }
+
+    fn warnings_about(
+        program: &str,
+        services: &str,
+        sockets: &[(Protocol, &str, u16)],
+        learns: bool,
+    ) -> Vec<String> {
         let text = format!(
             "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts:\n  - {{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}\n\
              services: [{services}]\n"
@@ -267,7 +279,7 @@ mod tests {
             })
             .collect();
         let owners = |inodes: &BTreeSet<u64>| {
-            let owner = Owner { pid: 1, program: "openvpn".into(), receives_destination: Some(learns) };
+            let owner = Owner { pid: 1, program: program.into(), receives_destination: Some(learns) };
             inodes.iter().map(|inode| (*inode, owner.clone())).collect()
         };
         let said = check_listeners(&config, &config.hosts[0], &listeners, &owners);
@@ -320,6 +332,7 @@ mod tests {
                 .contains("openvpn listens on the wildcard address for UDP port 1194")
         );
         assert_eq!(warnings_for("", &wild, true), [""; 0]);
+        assert_eq!(warnings_about("conmon", "", &wild, false), [""; 0], "a container's published port");
         assert_eq!(warnings_for("", &[(Udp, "0.0.0.0", 1194), (Udp, "192.0.2.53", 1194)], false), [""; 0]);
         assert_eq!(
             warnings_for("", &[(Udp, "0.0.0.0", 514), (Udp, "0.0.0.0", 45_000), (Tcp, "0.0.0.0", 80)], false),

@@ -3,25 +3,22 @@
 use std::net::IpAddr;
 
 use nix::libc;
-use nix::sys::utsname::uname;
 
 use super::Report;
 use crate::config::secret::Secrets;
 use crate::config::setup;
 use crate::control::messages::Status;
-use crate::kernel::conntrack;
 use crate::kernel::trial::{self, Trial};
+use crate::kernel::{connection_reset, conntrack};
+use crate::util::container::{self, Environment};
 use crate::util::memory;
 use crate::util::priority;
 
-/// Oldest kernel version that supports the netdev egress hook.
-const MIN_KERNEL_VERSION: (u32, u32) = (5, 16);
-
 /// Checks the machine and, if an agent is running, its process.
 pub fn check(report: &mut Report, agent: Option<&Status>) {
-    check_version(report);
     check_priority(report, agent);
     if agent.is_none() {
+        check_sysctls(report);
         match memory::check_lock_allowed() {
             Ok(()) => {
                 report.good("the agent can lock its memory", "a slow page fault could make the lease expire")
@@ -29,7 +26,7 @@ pub fn check(report: &mut Report, agent: Option<&Status>) {
             Err(why) => report.note(
                 format!("this process cannot lock its memory: {why}"),
                 "the lease may expire when the host is short of memory",
-                "start the agent through its systemd unit, or as root with `ulimit -l unlimited`",
+                Environment::detect().memory_lock_advice(),
             ),
         }
     }
@@ -43,20 +40,32 @@ pub fn check(report: &mut Report, agent: Option<&Status>) {
     }
 }
 
-fn release() -> String {
-    uname().map(|name| name.release().to_string_lossy().into_owned()).unwrap_or_default()
+/// Checks that the agent could change its sysctls.
+fn check_sysctls(report: &mut Report) {
+    if container::sysctls_are_read_only() {
+        report.bad(
+            "/proc/sys/net is read-only",
+            "the agent has to change the ARP settings of the service interface and of its own",
+            container::WRITABLE_SYSCTLS,
+        );
+    }
 }
 
-fn check_version(report: &mut Report) {
-    let release = release();
-    let mut numbers = release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
-    match (numbers.next(), numbers.next()) {
-        (Some(major), Some(minor)) if (major, minor) < MIN_KERNEL_VERSION => report.bad(
-            format!("the kernel version is {release}"),
-            "onemac needs the nftables egress hook of Linux 5.16 to hide the cluster MAC from the switch",
-            "upgrade to Linux 5.16 or later (Debian 12 has 6.1)",
+/// Checks that the kernel can close the connections of a service with `cut_connections`.
+pub fn check_socket_destruction(report: &mut Report) {
+    let why = "`cut_connections` closes a service's connections when it moves to another host";
+    match connection_reset::is_supported() {
+        Ok(true) => report.good("the kernel can close other programs' connections", why),
+        Ok(false) => report.note(
+            "the kernel cannot close other programs' connections, so they stay open until the server times them out",
+            why,
+            "use a kernel with CONFIG_INET_DIAG_DESTROY, or enable TCP keepalives in the server",
         ),
-        _ => report.good(format!("the kernel version is {release}"), "onemac needs Linux 5.16 or later"),
+        Err(error) => report.note(
+            "the kernel's support for `cut_connections` was not tested",
+            error.to_string(),
+            "run `onemac doctor` as root",
+        ),
     }
 }
 
@@ -72,21 +81,32 @@ pub fn check_kernel_features(report: &mut Report) {
     }
 }
 
-/// Adds the result of a kernel feature test to the report.
+/// Adds the result of a kernel feature test to the report. The kernel's version is not compared, because distributions
+/// backport features.
 pub fn report_trial(report: &mut Report, trial: Trial) {
     match trial {
         Trial::Passed => report.good(
             "the kernel supports onemac's nftables rules, macvlan interface and sysctls",
             "they were created and removed in a temporary network namespace",
         ),
+        Trial::Failed(failure) if Environment::detect() == Environment::Unprivileged => report.bad(
+            "the kernel refuses something that the agent needs in this unprivileged container",
+            failure.to_string(),
+            "if it is not permitted, use a privileged container or a virtual machine; otherwise load the missing \
+             module on the container's host",
+        ),
         Trial::Failed(failure) => report.bad(
             "the kernel lacks a feature that the agent needs",
             failure.to_string(),
             "load the missing module (`modprobe -a macvlan nf_tables nft_ct nf_conntrack nft_fwd_netdev \
-             nft_numgen`), or use a kernel that has it",
+             nft_numgen`), or use a kernel that has it, such as Linux 5.16 or later",
         ),
         Trial::Skipped(why) => {
-            report.note("the kernel's features were not tested", why, "run `onemac doctor` as root")
+            let advice = match nix::unistd::geteuid().is_root() {
+                true => "start the agent, which names any feature that the kernel lacks",
+                false => "run `onemac doctor` as root",
+            };
+            report.note("the kernel's features were not tested", why, advice);
         }
     }
 }
@@ -104,12 +124,9 @@ fn check_priority(report: &mut Report, agent: Option<&Status>) {
     let why = "on a busy host, the lease expires if the agent is not scheduled in time";
     match real_time {
         true => report.good("the agent has real-time priority", why),
-        false => report.note(
-            "the agent has no real-time priority",
-            why,
-            "start the agent through its systemd unit, or as root; a container needs CAP_SYS_NICE and \
-             --ulimit rtprio",
-        ),
+        false => {
+            report.note("the agent has no real-time priority", why, Environment::detect().priority_advice())
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use rtnetlink::{LinkUnspec, LinkVeth};
 
 use super::{Kernel, sysctl};
 use crate::observe::warnings::Warnings;
+use crate::util::container;
 use crate::util::error::Failure;
 
 /// Result of the kernel feature test.
@@ -26,10 +27,13 @@ pub enum Trial {
 /// Creates everything that `wanted` requires, as the agent does at startup, and then removes it. The machine's own
 /// network is not affected, although the kernel may load the same modules as it would for an agent.
 pub fn run(wanted: DesiredState, hosts: Vec<IpAddr>) -> Trial {
+    if container::sysctls_are_read_only() {
+        return Trial::Skipped("/proc/sys/net is read-only".into());
+    }
     // Use a dedicated thread, because it never leaves the new namespace.
     let tried = thread::spawn(move || match unshare(CloneFlags::CLONE_NEWNET) {
         Ok(()) => within(wanted, &hosts),
-        Err(Errno::EPERM) => Trial::Skipped("this needs root".into()),
+        Err(Errno::EPERM) => Trial::Skipped("the test needs root, with CAP_SYS_ADMIN".into()),
         Err(error) => Trial::Skipped(format!("cannot create a network namespace: {error}")),
     });
     tried.join().unwrap_or_else(|_| Trial::Skipped("the test itself failed".into()))

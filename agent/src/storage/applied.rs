@@ -2,6 +2,7 @@
 //! version is kept next to it as a backup.
 
 use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use onemac_config::ClusterConfig;
@@ -57,12 +58,19 @@ fn write(file: &Path, bytes: &[u8]) -> Result<(), String> {
     let mode = fs::metadata(&file).map(|found| found.permissions());
     let written = files::replace(&file, bytes)
         .and_then(|()| mode.map_or(Ok(()), |mode| fs::set_permissions(&file, mode)));
-    written.map_err(|error| {
-        format!(
-            "cannot write {}: {error}; under systemd, the unit needs ReadWritePaths=/etc/onemac, which the packaged unit has",
-            file.display()
-        )
-    })
+    written.map_err(|error| format!("cannot write {}: {error}{}", file.display(), write_advice(&error)))
+}
+
+fn write_advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        // A file that is itself a mount point cannot be replaced.
+        ErrorKind::ReadOnlyFilesystem | ErrorKind::ResourceBusy => {
+            "; the config file is mounted read-only or on its own, so `onemac apply` cannot replace it. Edit it at its \
+             source on every host and run `onemac reload` on each, or make its directory writable (a read-write \
+             volume in a container, or ReadWritePaths= in a systemd unit)"
+        }
+        _ => "",
+    }
 }
 
 #[cfg(test)]

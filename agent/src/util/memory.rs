@@ -7,6 +7,7 @@ use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit};
 use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::host::MEMORY_NOT_LOCKED;
 use crate::observe::warnings::Warnings;
+use crate::util::container::Environment;
 
 /// Locks all current and future memory.
 ///
@@ -24,7 +25,9 @@ pub fn lock(warnings: &Warnings) {
 pub fn check_lock_allowed() -> Result<(), String> {
     // With a finite limit, some later allocation would fail, which is worse than a slow page fault.
     let limit = getrlimit(Resource::RLIMIT_MEMLOCK).map_err(|e| e.to_string())?.0;
-    if limit != RLIM_INFINITY && !has_cap_ipc_lock() {
+    // In a user namespace, the capability does not lift the limit.
+    let is_exempt = has_cap_ipc_lock() && Environment::detect() != Environment::Unprivileged;
+    if limit != RLIM_INFINITY && !is_exempt {
         return Err(format!("the memlock limit is {} KiB", limit / 1024));
     }
     Ok(())

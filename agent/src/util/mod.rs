@@ -6,8 +6,10 @@ pub mod error;
 pub mod stdout;
 
 pub mod clock;
+pub mod container;
 pub mod memory;
 pub mod names;
+pub mod new_file;
 pub mod priority;
 pub mod random;
 pub mod runtime;

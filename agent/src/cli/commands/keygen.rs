@@ -1,12 +1,10 @@
 //! `onemac keygen`: generates the secret for a new cluster, and rotates the secret of a running one.
 
-use std::fs::{self, OpenOptions};
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use crate::config::secret::{Secret, Secrets};
 use crate::util::error::Result;
+use crate::util::new_file;
 
 /// Generates a secret for a new cluster, and writes it to a new file or prints it.
 pub fn create(file: Option<&Path>) -> Result<()> {
@@ -15,13 +13,7 @@ pub fn create(file: Option<&Path>) -> Result<()> {
         print!("{text}");
         return Ok(());
     };
-    let written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file).and_then(|mut f| {
-        // Remove a partially written file.
-        f.write_all(text.as_bytes()).and_then(|()| f.sync_all()).inspect_err(|_| {
-            let _ = fs::remove_file(file);
-        })
-    });
-    written.map_err(|e| match e.kind() {
+    new_file::create(file, &text, 0o600).map_err(|e| match e.kind() {
         std::io::ErrorKind::AlreadyExists => failed!(
             "{0} already exists and was not overwritten; to rotate a cluster's secret, run `onemac keygen --add {0}`",
             file.display()
