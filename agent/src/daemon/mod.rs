@@ -71,6 +71,7 @@ use crate::storage::checkpoint::CheckpointFile;
 use crate::storage::generation_file::GenerationFile;
 use crate::storage::recording::{Entry, Recorder, RunHeader};
 use crate::util::clock::{self, Alarm};
+use crate::util::container;
 use crate::util::error::{Failure, Result};
 use crate::util::memory;
 use crate::util::random;
@@ -192,8 +193,11 @@ fn exit_without_teardown(run_dir: &Path) -> ! {
     let _ = fs::remove_file(socket_path(run_dir));
     let program = std::env::current_exe().unwrap_or_else(|_| "onemac".into());
     let mut remover = Command::new(program);
-    remover.args(["clean", "--left", "--run-dir"]).arg(run_dir).stdin(Stdio::null()).process_group(0);
-    if let Err(error) = remover.spawn() {
+    remover.args(["clean", "--left", "--run-dir"]).arg(run_dir).stdin(Stdio::null());
+    // A container's other processes are killed when its main process exits, so that process has to clean up itself.
+    let started =
+        if container::is_main_process() { Err(remover.exec()) } else { remover.process_group(0).spawn() };
+    if let Err(error) = started {
         tracing::warn!("cannot remove the VIP's macvlan interface and rules (run `onemac clean`): {error}");
     }
     std::process::exit(0)

@@ -14,6 +14,7 @@ use crate::config::instance;
 use crate::observe::warnings::Warnings;
 use crate::storage::files;
 use crate::storage::files::Origin;
+use crate::util::container::WRITABLE_SYSCTLS;
 use crate::util::error::Result;
 
 /// The original values of changed sysctls that outlive the agent. They are stored in the run directory so that `onemac
@@ -190,6 +191,8 @@ impl SavedSysctls {
                     );
                 }
                 Ok(value) if value == former.now => failure = failure.and(write(&former.path, former.was)),
+                // The change was never made, or has been undone.
+                Ok(value) if value == former.was => {}
                 Ok(value) => {
                     tracing::info!(
                         "another program has set {} to {value}, so it is not restored",
@@ -335,5 +338,10 @@ pub(super) fn read_value(file: &fs::File) -> io::Result<u32> {
 
 fn write(path: &str, value: u32) -> Result<()> {
     let full = Path::new("/proc/sys").join(path);
-    fs::write(&full, value.to_string()).map_err(cannot!("write {value} to {}", full.display()))
+    fs::write(&full, value.to_string()).map_err(|error| match error.kind() {
+        ErrorKind::ReadOnlyFilesystem => {
+            failed!("cannot write {}: {error}; {WRITABLE_SYSCTLS}", full.display())
+        }
+        _ => failed!("cannot write {value} to {}: {error}", full.display()),
+    })
 }

@@ -25,7 +25,10 @@ pub enum Error {
         errno: Errno,
     },
     /// The process lacks a required privilege.
-    #[error("cannot {what}: not permitted; run as root or with CAP_NET_ADMIN in this network namespace")]
+    #[error(
+        "cannot {what}: not permitted; run as root or with CAP_NET_ADMIN in this network namespace (some kernels also \
+         forbid rules that rewrite packets in an unprivileged container, such as LXC's; use a privileged one there)"
+    )]
     NotPermitted {
         /// The operation that failed.
         what: String,

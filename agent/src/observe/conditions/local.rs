@@ -52,7 +52,7 @@ impl LocalFault {
                 format!(
                     "the agent's memory is not locked ({error}), so under memory pressure it may stall and lose its lease"
                 ),
-                "run the agent as root, or set LimitMEMLOCK=infinity in its systemd unit (`ulimit -l unlimited` in a shell)",
+                crate::util::container::Environment::detect().memory_lock_advice(),
             ),
             Self::LogBlocked => Text::new(
                 "the agent is dropping log lines because the log destination is blocked or closed",
