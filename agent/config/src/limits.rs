@@ -30,6 +30,8 @@ pub const MAX_ROLE_HOOKS: usize = 64;
 pub const MAX_TRACKED_INTERFACES: usize = 64;
 /// Maximum number of real servers per service.
 pub const MAX_SERVERS: usize = 256;
+/// The gossip port of generated configs. It is not 7946, which Docker Swarm and MetalLB use.
+pub const GOSSIP_PORT: u16 = 7953;
 /// The interface that the agent creates on each host to hold the VIPs. A host cannot use this name for its `interface`.
 pub const VIP_INTERFACE: &str = "onemac0";
 /// The interface that the agent creates for the real servers' gateway.

@@ -4,15 +4,12 @@ use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 
-use onemac_config::{Affinity, Service, address_fault, is_agent_interface, services_to_yaml};
+use onemac_config::{Affinity, GOSSIP_PORT, Service, address_fault, is_agent_interface, services_to_yaml};
 
 use super::{Built, Director};
 use crate::global_settings::GlobalSettings;
 use crate::lvs::VirtualService;
 use crate::notes::Note;
-
-/// The conventional gossip port.
-const GOSSIP_PORT: u16 = 7946;
 
 /// A host in the generated config.
 pub(super) struct Host {

@@ -10,8 +10,8 @@ cluster: imported
 secret_file: secret.key
 vips: [198.51.100.53]
 hosts:
-  - { name: ns-a, gossip: "198.51.100.3:7946", interface: "bond0.7" }
-  - { name: ns-b, gossip: "198.51.100.4:7946", interface: "bond0.7" }
+  - { name: ns-a, gossip: "198.51.100.3:7953", interface: "bond0.7" }
+  - { name: ns-b, gossip: "198.51.100.4:7953", interface: "bond0.7" }
 services:
   - name: resolvers
     ports: [53]

@@ -9,8 +9,8 @@ cluster: imported
 secret_file: secret.key
 vips: [198.51.100.53, "2001:db8::53", 198.51.100.54, 192.0.2.1]
 hosts:
-  - { name: director1, gossip: "192.0.2.11:7946", interface: "eth0" }
-  - { name: director2, gossip: "192.0.2.12:7946", interface: "eth0" }
+  - { name: director1, gossip: "192.0.2.11:7953", interface: "eth0" }
+  - { name: director2, gossip: "192.0.2.12:7953", interface: "eth0" }
 sync: { interface: "eth1", id: 3 }
 ipvs_timeouts: { tcp: 900s, tcpfin: 120s, udp: 300s }
 services:

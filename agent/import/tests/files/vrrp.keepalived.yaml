@@ -11,8 +11,8 @@ cluster: imported
 secret_file: secret.key
 vips: [203.0.113.10]
 hosts:
-  - { name: director1, gossip: "192.0.2.11:7946", interface: "eth0" }
-  - { name: director2, gossip: "192.0.2.12:7946", interface: "eth0" }
+  - { name: director1, gossip: "192.0.2.11:7953", interface: "eth0" }
+  - { name: director2, gossip: "192.0.2.12:7953", interface: "eth0" }
 services:
   - name: vi-1
     ports: [1-65535]

@@ -8,8 +8,8 @@ cluster: imported
 secret_file: secret.key
 vips: [192.0.2.80]
 hosts:
-  - { name: director1, gossip: "192.0.2.11:7946", interface: "eth0" }
-  - { name: director2, gossip: "192.0.2.12:7946", interface: "eth0" }
+  - { name: director1, gossip: "192.0.2.11:7953", interface: "eth0" }
+  - { name: director2, gossip: "192.0.2.12:7953", interface: "eth0" }
 services:
   - name: http
     ports: [80]

@@ -10,8 +10,8 @@ cluster: imported
 secret_file: secret.key
 vips: [192.0.2.80, 192.0.2.81]
 hosts:
-  - { name: director1, gossip: "192.0.2.3:7946", interface: "eth1" }
-  - { name: director2, gossip: "192.0.2.4:7946", interface: "eth1" }
+  - { name: director1, gossip: "192.0.2.3:7953", interface: "eth1" }
+  - { name: director2, gossip: "192.0.2.4:7953", interface: "eth1" }
 sync: { interface: "eth2", id: 51 }
 ipvs_timeouts: { tcp: 7200s, udp: 1728000s }
 services:
