@@ -5,9 +5,9 @@ cluster: nat
 secret_file: secret.key
 vips: [192.0.2.53, "2001:db8:0:1::53"]
 hosts:
-  - { name: d1, gossip: "192.0.2.11:7946", interface: eth0 }
-  - { name: d2, gossip: "192.0.2.12:7946", interface: eth0 }
-  - { name: d3, gossip: "192.0.2.13:7946", interface: eth0 }
+  - { name: d1, gossip: "192.0.2.11:7953", interface: eth0 }
+  - { name: d2, gossip: "192.0.2.12:7953", interface: eth0 }
+  - { name: d3, gossip: "192.0.2.13:7953", interface: eth0 }
 services:
   - name: web
     ports: [80]

@@ -4,8 +4,8 @@ cluster: directors
 secret_file: secret.key
 vips: [192.0.2.25]
 hosts:
-  - { name: d1, gossip: "192.0.2.11:7946", interface: eth0 }
-  - { name: d2, gossip: "192.0.2.12:7946", interface: eth0 }
+  - { name: d1, gossip: "192.0.2.11:7953", interface: eth0 }
+  - { name: d2, gossip: "192.0.2.12:7953", interface: eth0 }
 services:
   - name: mail
     ports: [25, 587]

@@ -10,6 +10,6 @@ timing:
   heartbeat: 50ms                   # default 100ms
   lease: 250ms                      # default 800ms; at least five heartbeats
 hosts:
-  - { name: ns1, gossip: "192.0.2.11:7946", interface: eth0 }
-  - { name: ns2, gossip: "192.0.2.12:7946", interface: eth0 }
-  - { name: ns3, gossip: "192.0.2.13:7946", interface: eth0 }
+  - { name: ns1, gossip: "192.0.2.11:7953", interface: eth0 }
+  - { name: ns2, gossip: "192.0.2.12:7953", interface: eth0 }
+  - { name: ns3, gossip: "192.0.2.13:7953", interface: eth0 }

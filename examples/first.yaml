@@ -1,4 +1,5 @@
-# A starting point. Copy this file to /etc/onemac/cluster.yaml and adapt it. Every host needs the same config file and the
+# A starting point; `onemac init` can also write one for you.
+# Copy this file to /etc/onemac/cluster.yaml and adapt it. Every host needs the same config file and the
 # same secret:
 #
 #   onemac keygen /etc/onemac/secret.key        run once, then copy the file to the other hosts with mode 0600
@@ -13,10 +14,10 @@ vips: [192.0.2.53, "2001:db8::53"]  # the virtual IPs; do not assign them to any
 hosts:
   # `name` is the machine's hostname (or the value of --host). `gossip` is the host's own address, not a VIP.
   # `interface` is the interface that receives client traffic.
-  - { name: server1, gossip: "192.0.2.11:7946", interface: eth0 }
-  - { name: server2, gossip: "192.0.2.12:7946", interface: eth0 }
+  - { name: server1, gossip: "192.0.2.11:7953", interface: eth0 }
+  - { name: server2, gossip: "192.0.2.12:7953", interface: eth0 }
   # This host gets twice as many clients.
-  - { name: server3, gossip: "192.0.2.13:7946", interface: eth0, weight: 2 }
+  - { name: server3, gossip: "192.0.2.13:7953", interface: eth0, weight: 2 }
 
 # Without `services`, the hosts share every port and nothing is checked. If the health check of a service fails on a
 # host, that service's clients move to the other hosts, and the host keeps serving its other services.

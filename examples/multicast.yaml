@@ -6,6 +6,6 @@ secret_file: secret.key
 vips: [192.0.2.53]
 link: igmp                          # the MAC is 01:00:5e:7f:02:35; `multicast` would give 03:bf:c0:00:02:35
 hosts:
-  - { name: ns1, gossip: "192.0.2.11:7946", interface: eth0 }
-  - { name: ns2, gossip: "192.0.2.12:7946", interface: eth0 }
-  - { name: ns3, gossip: "192.0.2.13:7946", interface: eth0 }
+  - { name: ns1, gossip: "192.0.2.11:7953", interface: eth0 }
+  - { name: ns2, gossip: "192.0.2.12:7953", interface: eth0 }
+  - { name: ns3, gossip: "192.0.2.13:7953", interface: eth0 }

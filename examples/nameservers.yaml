@@ -10,16 +10,16 @@ vips: [192.0.2.53, "2001:db8::53"]
 
 hosts:
   - name: ns1
-    gossip: 192.0.2.11:7946         # the host's own address, used for traffic between the agents
+    gossip: 192.0.2.11:7953         # the host's own address, used for traffic between the agents
     interface: eth0                 # where queries arrive
   - name: ns2
-    gossip: 192.0.2.12:7946
+    gossip: 192.0.2.12:7953
     interface: eth0
   - name: ns3
-    gossip: 192.0.2.13:7946
+    gossip: 192.0.2.13:7953
     interface: eth0
   - name: ns4
-    gossip: 192.0.2.14:7946
+    gossip: 192.0.2.14:7953
     interface: eth0
 
 services:

@@ -5,9 +5,9 @@ cluster: mixed-services
 secret_file: secret.key
 vips: [192.0.2.53, "2001:db8::53"]
 hosts:
-  - { name: n1, gossip: "192.0.2.11:7946", interface: eth0 }
-  - { name: n2, gossip: "192.0.2.12:7946", interface: eth0 }
-  - { name: n3, gossip: "192.0.2.13:7946", interface: eth0 }
+  - { name: n1, gossip: "192.0.2.11:7953", interface: eth0 }
+  - { name: n2, gossip: "192.0.2.12:7953", interface: eth0 }
+  - { name: n3, gossip: "192.0.2.13:7953", interface: eth0 }
 services:
   - name: dns
     ports: [53]

@@ -9,9 +9,9 @@ cluster: by-udp
 secret_file: secret.key
 vips: [192.0.2.14, "2001:db8::14"]
 hosts:
-  - { name: log1, gossip: "192.0.2.11:7946", interface: eth0 }
-  - { name: log2, gossip: "192.0.2.12:7946", interface: eth0 }
-  - { name: log3, gossip: "192.0.2.13:7946", interface: eth0 }
+  - { name: log1, gossip: "192.0.2.11:7953", interface: eth0 }
+  - { name: log2, gossip: "192.0.2.12:7953", interface: eth0 }
+  - { name: log3, gossip: "192.0.2.13:7953", interface: eth0 }
 services:
   - name: syslog
     ports: [514]

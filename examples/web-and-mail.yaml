@@ -7,9 +7,9 @@ cluster: web-and-mail
 secret_file: secret.key
 vips: [198.51.100.80, "2001:db8:80::80"]
 hosts:
-  - { name: web1, gossip: "198.51.100.81:7946", interface: eth0 }
-  - { name: web2, gossip: "198.51.100.82:7946", interface: eth0 }
-  - { name: web3, gossip: "198.51.100.83:7946", interface: eth0 }
+  - { name: web1, gossip: "198.51.100.81:7953", interface: eth0 }
+  - { name: web2, gossip: "198.51.100.82:7953", interface: eth0 }
+  - { name: web3, gossip: "198.51.100.83:7953", interface: eth0 }
 services:
   - name: web
     ports: [80, 443]

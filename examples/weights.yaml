@@ -6,17 +6,17 @@ vips: [198.51.100.53]
 slices: 4096                        # more precise shares than with the default of 1024
 hosts:
   - name: big                       # 4/7 of the clients
-    gossip: 198.51.100.11:7946
+    gossip: 198.51.100.11:7953
     interface: bond0
     weight: 4
   - name: middle                    # 2/7 of the clients
-    gossip: 198.51.100.12:7946
+    gossip: 198.51.100.12:7953
     interface: eth0
     weight: 2
   - name: small                     # 1/7 of the clients (the default weight is 1)
-    gossip: 198.51.100.13:7946
+    gossip: 198.51.100.13:7953
     interface: eth0
   - name: spare                     # a member that gets no clients until its weight is raised
-    gossip: 198.51.100.14:7946
+    gossip: 198.51.100.14:7953
     interface: eth0
     weight: 0

@@ -9,8 +9,8 @@ cluster: vpn
 secret_file: secret.key
 vips: [192.0.2.51, "2001:db8::51"]
 hosts:
-  - { name: vpn1, gossip: "192.0.2.11:7946", interface: eth0 }
-  - { name: vpn2, gossip: "192.0.2.12:7946", interface: eth0 }
+  - { name: vpn1, gossip: "192.0.2.11:7953", interface: eth0 }
+  - { name: vpn2, gossip: "192.0.2.12:7953", interface: eth0 }
 services:
   - name: wireguard
     ports: [51820]

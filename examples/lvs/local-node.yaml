@@ -6,8 +6,8 @@ cluster: local-node
 secret_file: secret.key
 vips: [192.168.1.110]
 hosts:
-  - { name: d1, gossip: "192.168.1.11:7946", interface: eth0 }
-  - { name: d2, gossip: "192.168.1.12:7946", interface: eth0 }
+  - { name: d1, gossip: "192.168.1.11:7953", interface: eth0 }
+  - { name: d2, gossip: "192.168.1.12:7953", interface: eth0 }
 services:
   - name: web
     ports: [80]

@@ -8,7 +8,7 @@ cluster: mail-nat
 secret_file: secret.key
 vips: [10.0.0.5]
 hosts:
-  - { name: d1, gossip: "10.0.0.11:7946", interface: eth0 }
+  - { name: d1, gossip: "10.0.0.11:7953", interface: eth0 }
 services:
   - name: mail
     ports: [25]

@@ -6,8 +6,8 @@ cluster: mail-persistent
 secret_file: secret.key
 vips: [10.0.0.5]
 hosts:
-  - { name: d1, gossip: "10.0.0.11:7946", interface: eth0 }
-  - { name: d2, gossip: "10.0.0.12:7946", interface: eth0 }
+  - { name: d1, gossip: "10.0.0.11:7953", interface: eth0 }
+  - { name: d2, gossip: "10.0.0.12:7953", interface: eth0 }
 services:
   - name: mail
     ports: [25]

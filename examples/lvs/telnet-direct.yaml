@@ -6,8 +6,8 @@ cluster: telnet-direct
 secret_file: secret.key
 vips: [172.26.20.110]
 hosts:
-  - { name: d1, gossip: "172.26.20.111:7946", interface: eth0 }
-  - { name: d2, gossip: "172.26.20.114:7946", interface: eth0 }
+  - { name: d1, gossip: "172.26.20.111:7953", interface: eth0 }
+  - { name: d2, gossip: "172.26.20.114:7953", interface: eth0 }
 services:
   - name: telnet
     ports: [23]

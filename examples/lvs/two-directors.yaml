@@ -5,8 +5,8 @@ cluster: two-directors
 secret_file: secret.key
 vips: [203.1.1.10, 203.1.1.11]
 hosts:
-  - { name: d1, gossip: "203.1.1.2:7946", interface: eth0 }
-  - { name: d2, gossip: "203.1.1.3:7946", interface: eth0 }
+  - { name: d1, gossip: "203.1.1.2:7953", interface: eth0 }
+  - { name: d2, gossip: "203.1.1.3:7953", interface: eth0 }
 services:
   - name: proxies
     ports: [8080]

@@ -6,8 +6,8 @@ cluster: two-networks
 secret_file: secret.key
 vips: [202.103.106.5]
 hosts:
-  - { name: d1, gossip: "202.103.106.11:7946", interface: eth0 }
-  - { name: d2, gossip: "202.103.106.12:7946", interface: eth0 }
+  - { name: d1, gossip: "202.103.106.11:7953", interface: eth0 }
+  - { name: d2, gossip: "202.103.106.12:7953", interface: eth0 }
 services:
   - name: web
     ports: [80]

@@ -21,16 +21,37 @@ pub fn doctor(file: Option<&Path>, host: Option<&str>, run_dir: &Path, json: boo
         true => print_json(report)?,
         false => print!("{}", text(report)),
     }
-    let (bad, all) = (report.failure_count(), report.findings.len());
-    match bad {
-        _ if examination.agent_missing => Err(Failure::NoAgent("no agent is running on this host".into())),
+    match examination.agent_missing {
+        true => Err(Failure::NoAgent("no agent is running on this host".into())),
+        false => verdict(report),
+    }
+}
+
+/// Checks this host before its first start, and prints only what needs attention.
+pub fn summarise(file: &Path, host: &str) -> Result<()> {
+    let report = runtime()?.block_on(doctor::check_before_start(file, Some(host)))?.report;
+    let passed = report.findings.iter().filter(|finding| finding.is_ok()).count();
+    println!("{}ok  {passed} checks of `onemac doctor` passed", problems_and_notes(&report));
+    verdict(&report)
+}
+
+fn verdict(report: &Report) -> Result<()> {
+    match report.failure_count() {
         0 => Ok(()),
-        bad => Err(failed!("{bad} of {all} checks failed")),
+        bad => Err(failed!("{bad} of {} checks failed", report.findings.len())),
     }
 }
 
 /// Formats the report as text, with problems first, then notes, then the checks that passed.
 fn text(report: &Report) -> String {
+    let mut text = problems_and_notes(report);
+    for finding in report.findings.iter().filter(|finding| finding.is_ok()) {
+        text += &format!("ok  {}\n", finding.what);
+    }
+    text + &matrix(&report.probe_ages)
+}
+
+fn problems_and_notes(report: &Report) -> String {
     let of = |wanted: fn(&Finding) -> bool| report.findings.iter().filter(move |finding| wanted(finding));
     let mut text = String::new();
     for Finding { what, why, advice, .. } in of(|finding| finding.bad) {
@@ -39,10 +60,7 @@ fn text(report: &Report) -> String {
     for Finding { what, why, advice, .. } in of(|finding| !finding.bad && !finding.is_ok()) {
         text += &format!("note: {what}\n  why: {why}\n  -> {advice}\n\n");
     }
-    for finding in of(Finding::is_ok) {
-        text += &format!("ok  {}\n", finding.what);
-    }
-    text + &matrix(&report.probe_ages)
+    text
 }
 
 /// Formats the delivery probe table, with a row for each receiver and a column for each sender.

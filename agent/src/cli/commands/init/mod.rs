@@ -1,0 +1,213 @@
+//! `onemac init` and `onemac join`: write the config file and the secret of a new cluster, and check the host.
+
+mod network;
+mod settings;
+mod token;
+
+use std::fs;
+use std::io::{self, IsTerminal, Read};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use onemac_config::{ClusterConfig, GOSSIP_PORT};
+
+use self::settings::{Member, Peer, Preset, Settings};
+use super::doctor;
+use crate::config::instance::names;
+use crate::config::secret::{Secret, Secrets};
+use crate::config::setup;
+use crate::util::error::Result;
+use crate::util::{container, new_file};
+
+/// Limits how much `join` reads from standard input. A token for the largest cluster is shorter.
+const MAX_TOKEN_BYTES: u64 = 1 << 16;
+
+/// Describes the new cluster.
+#[derive(Args, Debug)]
+pub struct InitArgs {
+    /// The virtual IP: an unused address in the hosts' subnet. Repeat the option for more VIPs.
+    #[arg(long, value_name = "ADDRESS", required = true)]
+    vip: Vec<IpAddr>,
+    /// Another host, as [NAME=]ADDRESS[%INTERFACE]. Repeat the option for more hosts.
+    ///
+    /// The interface is needed only if its name is not the same as on this host.
+    #[arg(long, value_name = "HOST", required = true)]
+    peer: Vec<Peer>,
+    /// A service to check on each host: `web` (HTTP on port 80), `dns`, or a TCP port. Repeat the option for more.
+    ///
+    /// Without this option, the hosts share all ports and nothing is checked.
+    #[arg(long, value_name = "SERVICE")]
+    service: Vec<Preset>,
+    /// The cluster's name.
+    #[arg(long, value_name = "NAME", default_value = "main")]
+    cluster: String,
+    /// This host's name in the configuration; defaults to the hostname.
+    #[arg(long, value_name = "NAME")]
+    host: Option<String>,
+    /// The interface that receives client traffic; defaults to the one in the VIP's subnet.
+    #[arg(long, value_name = "NAME")]
+    interface: Option<String>,
+    /// The UDP port on which the hosts exchange heartbeats.
+    #[arg(long, value_name = "PORT", default_value_t = GOSSIP_PORT, value_parser = clap::value_parser!(u16).range(1..))]
+    gossip_port: u16,
+}
+
+/// Sets up the first host of a cluster, and prints the command that sets up the others.
+pub fn init(args: InitArgs, file: &Path) -> Result<()> {
+    let InitArgs { vip: vips, peer: peers, service: services, cluster, host, interface, gossip_port } = args;
+    let addresses: Vec<IpAddr> = peers.iter().map(|peer| peer.address).collect();
+    let (interface, address) = network::detect(&network::local(), &vips, &addresses, interface)?;
+    let me = Peer { name: host.or_else(hostname), address, interface: None };
+    let hosts = [me].into_iter().chain(peers).map(|peer| peer.into_member(&interface)).collect();
+    let settings = Settings { cluster, vips, gossip_port, hosts, services };
+    let secret = Secret::random()?;
+    let token = token::encode(&settings, &secret)?;
+    let checked = write_and_check(&settings, secret, &settings.hosts[0], file)?;
+
+    let others: Vec<&str> = settings.hosts[1..].iter().map(|host| host.name.as_str()).collect();
+    let instance = names().suffix.replacen('-', " --instance ", 1);
+    println!(
+        "\nThen run these commands on {}. The token contains the cluster's secret, so keep it private.\n\n    \
+         onemac join{instance} {token}\n    {}\n\nIf the hosts have a firewall, allow UDP port {gossip_port} between them.",
+        others.join(", "),
+        start_command()
+    );
+    checked
+}
+
+/// Sets up another host of a cluster from the token that `init` printed.
+pub fn join(token: Option<String>, file: &Path) -> Result<()> {
+    let token = token.map_or_else(read_token, Ok)?;
+    let (settings, secret) = token::decode(&token)?;
+    let me = network::find_member(&network::local(), &settings.hosts)?;
+    write_and_check(&settings, secret, me, file)?
+}
+
+fn read_token() -> Result<String> {
+    if io::stdin().is_terminal() {
+        eprintln!("Paste the token that `onemac init` printed, and press Enter:");
+    }
+    let mut token = String::new();
+    let mut input = io::BufReader::new(io::stdin().take(MAX_TOKEN_BYTES));
+    io::BufRead::read_line(&mut input, &mut token).map_err(cannot!("read the token"))?;
+    Ok(token)
+}
+
+/// Returns the hostname, unless it is the placeholder that many machines share.
+fn hostname() -> Option<String> {
+    let name = nix::unistd::gethostname().ok()?.into_string().ok()?;
+    (name.split('.').next() != Some("localhost")).then_some(name)
+}
+
+fn start_command() -> String {
+    match container::is_application_container() {
+        true => "docker compose up --detach    # or however you start the agent's container".into(),
+        false => format!("systemctl enable --now {}", names().unit),
+    }
+}
+
+/// Writes both files and runs the doctor. The inner result is the doctor's verdict.
+fn write_and_check(settings: &Settings, secret: Secret, me: &Member, file: &Path) -> Result<Result<()>> {
+    let text = settings.to_yaml(&format!("secret{}.key", names().suffix));
+    let config = onemac_config::parse("generated config", &text)
+        .map_err(|why| usage!("these options do not make a valid config, so nothing was written:\n{why}"))?;
+    ensure_agent_picks(&config, me)?;
+    let secret_file = setup::secret_path(file, &config);
+    write_files(&[
+        (secret_file.clone(), Secrets::from_secret(secret).to_text(), 0o600),
+        (file.into(), text, 0o644),
+    ])?;
+    println!("Wrote {} and {}.", file.display(), secret_file.display());
+    println!(
+        "This host is {}, with the address {} and the interface {}.\n",
+        me.name, me.address, me.interface
+    );
+
+    let checked = doctor::summarise(file, &me.name);
+    let first = match checked {
+        Ok(()) => "Start".into(),
+        Err(_) => format!("Fix the problems, check again with `onemac doctor {}`, and start", file.display()),
+    };
+    println!("\n{first} the agent on this host:\n\n    {}", start_command());
+    Ok(checked)
+}
+
+/// The agent finds its entry by hostname first, so a cloned machine with a peer's hostname would run as that peer.
+fn ensure_agent_picks(config: &ClusterConfig, me: &Member) -> Result<()> {
+    match setup::pick_host(config, None) {
+        Ok(host) if host.name != me.name => Err(usage!(
+            "this machine has the address of {0}, but the hostname of {1}; give it a name of its own with \
+             `hostnamectl set-hostname {0}`, and try again",
+            me.name,
+            host.name
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Creates all of the files, each with its contents and mode, or none of them. A file that already has the right
+/// contents is left alone, so that `join` can be repeated.
+fn write_files(files: &[(PathBuf, String, u32)]) -> Result<()> {
+    let mut created = Vec::new();
+    for (file, text, mode) in files {
+        if fs::read(file).is_ok_and(|there| there == text.as_bytes()) {
+            continue;
+        }
+        let directory = file.parent().map_or(Ok(()), fs::create_dir_all);
+        let Err(error) = directory.and_then(|()| new_file::create(file, text, *mode)) else {
+            created.push(file);
+            continue;
+        };
+        created.iter().for_each(|file| drop(fs::remove_file(file)));
+        let all: Vec<String> = files.iter().map(|(file, ..)| file.display().to_string()).collect();
+        let file = file.display();
+        return Err(match error.kind() {
+            io::ErrorKind::AlreadyExists => failed!(
+                "{file} already exists, so nothing was written; to start again, stop the agent and delete {}",
+                all.join(" and ")
+            ),
+            io::ErrorKind::PermissionDenied => {
+                failed!("cannot write {file}: {error}; run this command as root")
+            }
+            _ => failed!("cannot write {file}: {error}"),
+        });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[test]
+    fn writes_all_files_or_none_and_never_overwrites() {
+        let directory = tempfile::tempdir().unwrap();
+        let [secret, config] =
+            ["secret.key", "cluster.yaml"].map(|name| directory.path().join("etc").join(name));
+        let write = |text: &str| {
+            write_files(&[(secret.clone(), "s".into(), 0o600), (config.clone(), text.into(), 0o644)])
+        };
+        write("one").unwrap();
+        assert_eq!(fs::metadata(&secret).unwrap().mode() & 0o777, 0o600);
+        write("one").unwrap();
+
+        fs::remove_file(&secret).unwrap();
+        assert!(write("two").unwrap_err().to_string().contains("cluster.yaml already exists"));
+        assert_eq!(fs::read_to_string(&config).unwrap(), "one");
+        assert!(!secret.exists());
+    }
+
+    #[test]
+    fn rejects_hostname_of_another_host() {
+        let mut settings = settings::example();
+        settings.hosts[0].name = nix::unistd::gethostname().unwrap().into_string().unwrap();
+        let mut config = onemac_config::parse("example", &settings::example().to_yaml("secret.key")).unwrap();
+        config.hosts[0].name.clone_from(&settings.hosts[0].name);
+        ensure_agent_picks(&config, &settings.hosts[0]).unwrap();
+        let error = ensure_agent_picks(&config, &settings.hosts[1]).unwrap_err().to_string();
+        assert!(error.contains("hostnamectl set-hostname host-192-0-2-12"), "{error}");
+    }
+}

@@ -1,0 +1,197 @@
+//! The choices that define a new cluster, and the commented config file that they produce.
+
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+/// Everything that each host needs in order to write the same config file. The join token carries it, so a change to
+/// these types needs a new token prefix.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    pub cluster: String,
+    pub vips: Vec<IpAddr>,
+    pub gossip_port: u16,
+    pub hosts: Vec<Member>,
+    pub services: Vec<Preset>,
+}
+
+/// A host of the new cluster.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    pub name: String,
+    pub address: IpAddr,
+    pub interface: String,
+}
+
+/// The value of `--peer`.
+#[derive(Clone, Debug)]
+pub struct Peer {
+    pub name: Option<String>,
+    pub address: IpAddr,
+    pub interface: Option<String>,
+}
+
+/// The value of `--service`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Preset {
+    Web,
+    Dns,
+    Tcp(u16),
+}
+
+impl Settings {
+    /// Returns the config file. It may be invalid, since names are not checked here.
+    pub fn to_yaml(&self, secret_file: &str) -> String {
+        let vips: Vec<String> = self.vips.iter().map(|vip| scalar(&vip.to_string())).collect();
+        let mut text = format!(
+            "# Every host has the same copy of this file. After editing it, run `onemac apply` to send it to the others.\n\
+             # `man onemac.yaml` describes all keys.\n\n\
+             cluster: {}\n\n\
+             # Relative to this file. Anyone who knows the secret can join the cluster.\n\
+             secret_file: {secret_file}\n\n\
+             # The virtual IPs. The agent configures them, so do not assign them to an interface yourself.\n\
+             vips: [{}]\n\n\
+             # A machine finds its entry by its hostname, or else by its address. `gossip` is where the other hosts send\n\
+             # their heartbeats (UDP), and `interface` is where client traffic arrives.\n\
+             hosts:\n",
+            scalar(&self.cluster),
+            vips.join(", ")
+        );
+        for Member { name, address, interface } in &self.hosts {
+            let (name, gossip) = (scalar(name), SocketAddr::new(*address, self.gossip_port));
+            text +=
+                &format!("  - {{ name: {name}, gossip: \"{gossip}\", interface: {} }}\n", scalar(interface));
+        }
+        text += "\n# A host gets a service's clients only while its check passes. Other ports are shared without a check.\n";
+        let (prefix, services) = match &self.services[..] {
+            [] => ("# ", &[Preset::Web][..]),
+            services => ("", services),
+        };
+        let services: String = services.iter().map(|service| service.to_yaml()).collect();
+        text.extend(format!("services:\n{services}").lines().map(|line| format!("{prefix}{line}\n")));
+        text
+    }
+}
+
+impl Peer {
+    /// Fills in what was left out. The name need not be the hostname, because the agent also recognises its address.
+    pub fn into_member(self, usual_interface: &str) -> Member {
+        let from_address = || format!("host-{}", self.address).replace(['.', ':'], "-");
+        Member {
+            name: self.name.unwrap_or_else(from_address),
+            address: self.address,
+            interface: self.interface.unwrap_or_else(|| usual_interface.into()),
+        }
+    }
+}
+
+impl FromStr for Peer {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (name, rest) =
+            text.split_once('=').map_or((None, text), |(name, rest)| (Some(name.into()), rest));
+        let (address, interface) =
+            rest.split_once('%').map_or((rest, None), |(ip, name)| (ip, Some(name.into())));
+        let expected = "expected an IP address without a port, as in 192.0.2.12, web2=192.0.2.12 or web2=192.0.2.12%eth1";
+        Ok(Peer { name, address: address.parse().map_err(|_| expected)?, interface })
+    }
+}
+
+impl Preset {
+    fn to_yaml(self) -> String {
+        match self {
+            Preset::Web => "  - name: web\n    ports: [80]\n    check: { type: http }\n".into(),
+            Preset::Dns => "  - name: dns\n    ports: [53]\n    protocols: [udp, tcp]\n    \
+                 # A better check asks for a name that your server knows: { type: dns, query: example.org }\n    \
+                 check: { type: tcp }\n"
+                .into(),
+            Preset::Tcp(port) => format!("  - name: tcp-{port}\n    ports: [{port}]\n    check: {{ type: tcp }}\n"),
+        }
+    }
+}
+
+impl FromStr for Preset {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match (text, text.parse()) {
+            ("web", _) => Ok(Preset::Web),
+            ("dns", _) => Ok(Preset::Dns),
+            (_, Ok(port @ 1..)) => Ok(Preset::Tcp(port)),
+            _ => Err(
+                "expected `web`, `dns` or a TCP port from 1 to 65535; add other services to the config file later",
+            ),
+        }
+    }
+}
+
+/// Formats text as a YAML scalar, with quotes if it could be mistaken for anything else.
+fn scalar(text: &str) -> String {
+    let is_plain = text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_'))
+        && !text.eq_ignore_ascii_case("null");
+    if is_plain { text.into() } else { serde_json::Value::from(text).to_string() }
+}
+
+#[cfg(test)]
+pub fn example() -> Settings {
+    let hosts = ["web1=192.0.2.11", "192.0.2.12", "web3=192.0.2.13%ens18"];
+    Settings {
+        cluster: "main".into(),
+        vips: ["192.0.2.80", "2001:db8::80"].map(|vip| vip.parse().unwrap()).into(),
+        gossip_port: onemac_config::GOSSIP_PORT,
+        hosts: hosts.map(|host| host.parse::<Peer>().unwrap().into_member("eth0")).into(),
+        services: ["web", "dns", "5432"].map(|service| service.parse().unwrap()).into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(settings: &Settings) -> Result<onemac_config::ClusterConfig, onemac_config::Problems> {
+        onemac_config::parse("example", &settings.to_yaml("secret.key"))
+    }
+
+    #[test]
+    fn generated_config_is_valid() {
+        let config = parse(&example()).unwrap();
+        let hosts: Vec<String> =
+            config.hosts.iter().map(|h| format!("{} {} {}", h.name, h.gossip, h.interface)).collect();
+        assert_eq!(
+            hosts,
+            [
+                "web1 192.0.2.11:7953 eth0",
+                "host-192-0-2-12 192.0.2.12:7953 eth0",
+                "web3 192.0.2.13:7953 ens18"
+            ]
+        );
+        assert_eq!(config.vips, example().vips);
+        assert!(["web", "dns", "tcp-5432"].iter().all(|name| config.service(name).is_some()));
+        assert!(config.ineffective_keys().is_empty());
+        assert!(parse(&Settings { services: Vec::new(), ..example() }).unwrap().service("web").is_none());
+    }
+
+    #[test]
+    fn ipv6_peers_get_valid_names() {
+        let hosts =
+            ["2001:db8::11", "2001:db8::12"].map(|ip| ip.parse::<Peer>().unwrap().into_member("eth0"));
+        assert_eq!(
+            parse(&Settings { hosts: hosts.into(), ..example() }).unwrap().hosts[1].name,
+            "host-2001-db8--12"
+        );
+    }
+
+    #[test]
+    fn names_cannot_add_keys() {
+        assert!(parse(&Settings { cluster: "main\nslices: 16".into(), ..example() }).is_err());
+    }
+
+    #[test]
+    fn rejects_malformed_options() {
+        assert!(["web2", "192.0.2.12:7953", "web2=", ""].iter().all(|text| text.parse::<Peer>().is_err()));
+        assert!(["0", "65536", "http", ""].iter().all(|text| text.parse::<Preset>().is_err()));
+    }
+}

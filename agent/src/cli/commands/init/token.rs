@@ -1,0 +1,67 @@
+//! The join token: a new cluster's settings and secret as one word that can be pasted into a shell.
+
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+
+use super::settings::Settings;
+use crate::config::secret::Secret;
+use crate::util::error::{Failure, Result};
+
+/// Identifies the token's format.
+const PREFIX: &str = "onemac1_";
+/// The checksum detects copying mistakes, which would otherwise give the host a different secret.
+const CHECKSUM_BYTES: usize = 4;
+
+pub fn encode(settings: &Settings, secret: &Secret) -> Result<String> {
+    let mut bytes = postcard::to_stdvec(&(settings, secret.to_bytes())).map_err(Failure::failed)?;
+    bytes.extend(checksum(&bytes));
+    Ok(format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes)))
+}
+
+pub fn decode(token: &str) -> Result<(Settings, Secret)> {
+    let Some(encoded) = token.trim().strip_prefix(PREFIX) else {
+        return Err(usage!(
+            "a join token starts with `{PREFIX}`; copy the command that `onemac init` printed, and use the same \
+             release on both hosts"
+        ));
+    };
+    let decoded = BASE64_URL_SAFE_NO_PAD.decode(encoded).ok().and_then(|bytes| {
+        let (body, sum) = bytes.split_last_chunk()?;
+        postcard::from_bytes(body).ok().filter(|_| *sum == checksum(body))
+    });
+    decoded.map(|(settings, secret)| (settings, Secret::from_bytes(secret))).ok_or_else(|| {
+        usage!(
+            "the join token is incomplete or damaged; copy it again, or copy the config file and the secret from the \
+             first host with `scp -p`"
+        )
+    })
+}
+
+fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
+    let [a, b, c, d, ..] = *blake3::hash(bytes).as_bytes();
+    [a, b, c, d]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::settings::example;
+    use super::*;
+
+    #[test]
+    fn token_carries_settings_and_secret() {
+        let secret = Secret::from_bytes([7; 32]);
+        let token = encode(&example(), &secret).unwrap();
+        assert!(decode(&format!(" {token}\n")).unwrap() == (example(), secret));
+    }
+
+    #[test]
+    fn rejects_every_truncation_and_typo() {
+        let token = encode(&example(), &Secret::from_bytes([7; 32])).unwrap();
+        for at in 0..token.len() {
+            assert!(decode(&token[..at]).is_err(), "cut at {at}");
+            let mut typo = token.clone();
+            typo.replace_range(at..=at, if &token[at..=at] == "A" { "B" } else { "A" });
+            assert!(decode(&typo).is_err(), "changed at {at}");
+        }
+    }
+}
