@@ -26,8 +26,7 @@ def change_the_configuration(lab: Lab) -> None:
     web1, web2 = lab.machines["web1"], lab.machines["web2"]
     edit, apply = commands("change-the-configuration.md")
     web1.run(edit.replace("editor", "sed -i 's/name: web2,/name: web2, weight: 3,/'"))
-    # The default path is spelt out so that the lab can redirect it.
-    web1.run(f"{apply} /etc/onemac/cluster.yaml")
+    web1.run(apply)
 
     def weights() -> list[int]:
         return [host["weight"] for host in json.loads(web2.run("onemac status --json"))["hosts"]]

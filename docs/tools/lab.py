@@ -7,7 +7,7 @@ import shlex
 import signal
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 ADDRESSES = {
     "router": "192.0.2.1",
@@ -33,6 +33,13 @@ def wait_for(what: str, condition: Callable[[], bool]) -> None:
         time.sleep(0.2)
 
 
+def use_binary(binary: pathlib.Path, directory: pathlib.Path) -> None:
+    """Makes the machines find this binary as `onemac`."""
+    (directory / "onemac").symlink_to(binary.resolve(strict=True))
+    os.environ["PATH"] = f"{directory}:{os.environ['PATH']}"
+    os.umask(0o022)
+
+
 class Machine:
     """A set of network, mount, UTS and PID namespaces. Killing its init process removes everything in them."""
 
@@ -56,8 +63,7 @@ class Machine:
         self.run(f"hostname {name} && ip link set lo up")
 
     def command(self, line: str) -> list[str]:
-        """Returns the arguments that run a shell command here, with a private directory in place of /etc/onemac."""
-        line = line.replace("/etc/onemac", str(self.etc))
+        """Returns the arguments that run a shell command here."""
         return ["nsenter", f"--target={self.init}", "--net", "--mount", "--uts", "--pid", "sh", "-c", line]
 
     def attempt(self, line: str) -> subprocess.CompletedProcess[str]:
@@ -73,13 +79,17 @@ class Machine:
         """Stands in for `systemctl start`."""
         line = {
             "nginx": "nginx -g 'daemon off;'",
-            "onemac": "onemac run --config /etc/onemac/cluster.yaml",
+            "onemac": "onemac run",
         }[service]
+        self.spawn(service, line)
+        ready = {"nginx": "curl --silent http://127.0.0.1/", "onemac": "onemac status"}[service]
+        wait_for(f"{service} on {self.name}", lambda: self.attempt(ready).returncode == 0)
+
+    def spawn(self, service: str, line: str) -> None:
+        """Runs a command as a service, without waiting for it to be ready."""
         with (self.directory / f"{self.name}.log").open("ab") as log:
             command = self.command(f"echo $$ >/run/{service}.service && exec {line}")
             self.services[service] = subprocess.Popen(command, stdout=log, stderr=log)
-        ready = {"nginx": "curl --silent http://127.0.0.1/", "onemac": "onemac status"}[service]
-        wait_for(f"{service} on {self.name}", lambda: self.attempt(ready).returncode == 0)
 
     def stop(self, service: str) -> None:
         """Stands in for `systemctl stop`."""
@@ -98,10 +108,21 @@ class Lab:
         self.directory = directory
         self.cleanup = cleanup
         self.machines: dict[str, Machine] = {}
+        # The join token that `onemac init` printed.
+        self.token = ""
         self.switch = self.create("switch")
         self.switch.run("ip link add br0 up type bridge")
         # Every address in the clients' network is local to the router, so that it can act as any client.
         self.boot("router").run(f"ip route add local {CLIENT_NETWORK} dev lo")
+
+    @contextlib.contextmanager
+    def logs_on_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except SystemExit:
+            for log in sorted(self.directory.glob("*.log")):
+                print(f"--- {log.name}", *log.read_text().splitlines()[-20:], sep="\n", flush=True)
+            raise
 
     def create(self, name: str) -> Machine:
         machine = self.machines[name] = Machine(name, self.directory)
@@ -120,6 +141,9 @@ class Lab:
             machine.run(f"ip route add default via {ADDRESSES['router']}")
             for path in ["/run", "/var/www/html", "/var/log/nginx", "/var/lib/nginx"]:
                 machine.run(f"mount -t tmpfs -o mode=755 tmpfs {path}")
+            # A private copy of /etc provides the mount point, so that nothing is created on the real machine.
+            machine.run("cp -a /etc /run/etc && mkdir -p /run/etc/onemac && mount --bind /run/etc /etc")
+            machine.run(f"mount --bind {machine.etc} /etc/onemac")
         return machine
 
     def cut_power(self, name: str) -> None:
