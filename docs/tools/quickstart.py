@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
 """Runs the README's quick start on two hosts in network namespaces, and then cuts the power of one of them.
 
-The config file and the commands are read from the README. The script fails if a command fails, if clients are not
+The commands are read from the README. The script fails if a command fails, if clients are not
 served as the README says, or if the quoted `onemac status` output differs from the real output.
 It then runs some of the how-to guides on the same cluster (see guides.py).
 With --write, it instead updates that output in the README and draws docs/failover.svg.
 
-The hosts have no systemd, apt or sshd, so those commands are emulated here. test-env/package tests the real package
+The hosts have no systemd or apt, so those commands are emulated here. test-env/package tests the real package
 and its systemd unit. Needs root, nginx and curl.
 """
 
@@ -14,7 +14,6 @@ import argparse
 import contextlib
 import difflib
 import json
-import os
 import pathlib
 import re
 import shutil
@@ -25,7 +24,7 @@ import time
 
 import chart
 import guides
-from lab import CLIENTS, TIMEOUT_S, VIP, Lab, Machine
+from lab import CLIENTS, TIMEOUT_S, VIP, Lab, Machine, use_binary
 
 TOOLS = pathlib.Path(__file__).resolve().parent
 README = TOOLS.parent.parent / "README.md"
@@ -40,13 +39,14 @@ def execute(lab: Lab, machine: Machine, line: str) -> None:
     match line.split():
         case ["apt", "install", "nginx", "./onemac_*.deb"]:
             machine.start("nginx")
-        case ["systemctl", "start", service]:
+        case ["systemctl", "start", service] | ["systemctl", "enable", "--now", service]:
             machine.start(service)
         case ["systemctl", "stop", service]:
             machine.stop(service)
-        case ["scp", "-p", *files, destination]:
-            host, directory = destination.split(":")
-            machine.run(f"cp -p {' '.join(files)} {directory.replace('/etc/onemac', str(lab.machines[host].etc))}")
+        case ["onemac", "init", *_]:
+            (lab.token,) = re.findall(r"^ +onemac join (\S+)$", machine.run(line), re.MULTILINE)
+        case ["onemac", "join", "TOKEN"]:
+            machine.run(line.replace("TOKEN", lab.token))
         case _:
             machine.run(line)
 
@@ -74,9 +74,7 @@ def quick_start(lab: Lab, write: bool) -> None:
     for block in re.finditer(r"```(\w+)\n(.*?)```", section, re.DOTALL):
         language, body = block.groups()
         first, _, rest = body.partition("\n")
-        if language == "yaml":
-            (lab.machines["web1"].etc / "cluster.yaml").write_text(body)
-        elif language == "console":
+        if language == "console":
             lab.wait_until_served_by({host for host in BOTH if "nginx" in lab.machines[host].services})
             host, command = first.split("# ")
             outputs += 1
@@ -130,11 +128,9 @@ def main() -> None:
             raise SystemExit(f"{program} is not installed")
     with contextlib.ExitStack() as cleanup:
         directory = pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
-        (directory / "onemac").symlink_to(arguments.binary.resolve(strict=True))
-        os.environ["PATH"] = f"{directory}:{os.environ['PATH']}"
-        os.umask(0o022)
+        use_binary(arguments.binary, directory)
         lab = Lab(directory, cleanup)
-        try:
+        with lab.logs_on_failure():
             for host in sorted(BOTH):
                 lab.boot(host)
             quick_start(lab, arguments.write)
@@ -145,10 +141,6 @@ def main() -> None:
                 guides.change_the_configuration(lab)
                 guides.director_mode(lab)
                 guides.witness(lab)
-        except SystemExit:
-            for log in sorted(directory.glob("*.log")):
-                print(f"--- {log.name}", *log.read_text().splitlines()[-20:], sep="\n", flush=True)
-            raise
 
 
 if __name__ == "__main__":

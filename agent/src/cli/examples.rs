@@ -16,6 +16,20 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
             ),
         ],
     ),
+    (
+        "init",
+        &[
+            (
+                "onemac init --vip 192.0.2.80 --peer 192.0.2.12",
+                "Share all ports of a VIP with one other host",
+            ),
+            (
+                "onemac init --vip 192.0.2.80 --peer web2=192.0.2.12%ens18 --service web --service 443",
+                "Check two services, with a peer whose interface has another name",
+            ),
+        ],
+    ),
+    ("join", &[("onemac join", "Read the token from standard input and set up this host")]),
     ("check", &[("onemac check /etc/onemac/cluster.yaml", "Validate the installed config file")]),
     ("schema", &[("onemac schema", "Print the schema, to save it for your editor")]),
     (
@@ -153,6 +167,8 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
 /// Related commands to list for each command.
 pub(crate) const RELATED: &[(&str, &[&str])] = &[
     ("run", &["check", "replay", "clean"]),
+    ("init", &["join", "doctor"]),
+    ("join", &["init", "doctor"]),
     ("check", &["plan", "doctor", "schema"]),
     ("schema", &["check"]),
     ("plan", &["check"]),

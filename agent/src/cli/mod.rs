@@ -100,6 +100,29 @@ pub enum Command {
         #[command(flatten)]
         run_dir: RunDir,
     },
+    /// Set up the first host of a new cluster, and print the command that sets up the others.
+    ///
+    /// This detects the interface, writes a commented config file and a new secret, and runs `onemac doctor`. It never
+    /// overwrites a file and does not start the agent. The exit code is 1 if a check fails; the files are then kept.
+    Init {
+        /// Describes the cluster.
+        #[command(flatten)]
+        cluster: commands::init::InitArgs,
+        /// The config file to create; the secret is written next to it.
+        #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG)]
+        config: PathBuf,
+    },
+    /// Set up another host of a new cluster, with the token that `onemac init` printed.
+    ///
+    /// This writes the same config file and secret as on the first host, and runs `onemac doctor`. It never overwrites
+    /// a file, does not contact the other hosts and does not start the agent.
+    Join {
+        /// The token; omit it to read it from standard input, which keeps the secret out of the shell history.
+        token: Option<String>,
+        /// The config file to create; the secret is written next to it.
+        #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG)]
+        config: PathBuf,
+    },
     /// Validate a config file and print all errors.
     Check {
         /// The config file.

@@ -8,6 +8,7 @@ mod doctor;
 mod events;
 mod explain;
 mod import;
+pub mod init;
 mod inspect;
 mod keygen;
 mod man;
@@ -52,6 +53,8 @@ pub fn execute(command: Command) -> Result<()> {
         Command::Run { config, host, record, run_dir } => {
             run::run(&config, host.as_deref(), record.as_deref(), &run_dir)
         }
+        Command::Init { cluster, config } => init::init(cluster, &config),
+        Command::Join { token, config } => init::join(token, &config),
         Command::Check { file } => check(&file),
         Command::Schema => {
             print!("{}", onemac_config::json_schema());
