@@ -75,7 +75,7 @@ need_packages() {
             podman) systemctl --quiet disable podman.socket podman podman-restart podman-auto-update.timer || true ;;
             pdns-server) systemctl --quiet disable pdns || true ;;
             knot | firewalld | ufw | nsd | unbound | nginx | postfix | rsyslog | prometheus | vsftpd | openvswitch-switch | \
-                keepalived)
+                keepalived | haproxy | dnsdist)
                 systemctl --quiet disable "$package" || true
                 ;;
             esac
@@ -128,6 +128,16 @@ sources() {
     for file in /etc/apt/sources.list /etc/apt/sources.list.d/*.list /etc/apt/sources.list.d/*.sources; do
         if [ -f "$file" ] && grep -qE '^(Suites:|deb ).*\bbookworm\b' "$file"; then echo "$file"; fi
     done
+}
+
+# private_apt DIRECTORY ARCHITECTURE [OPTION OF APT...]
+# Sets PRIVATE_APT to an apt-get that downloads for any architecture, and keeps its state in DIRECTORY.
+private_apt() {
+    mkdir -p "$1"/{lists,cache/archives}/partial
+    touch "$1/status"
+    PRIVATE_APT=(apt-get -qq -o APT::Architecture="$2" -o APT::Architectures="$2" -o APT::Sandbox::User=root
+        -o Dir::State::Lists="$1/lists" -o Dir::State::Status="$1/status" -o Dir::Cache="$1/cache" "${@:3}")
+    "${PRIVATE_APT[@]}" update
 }
 
 # bare_debian DIRECTORY [OPTION OF MMDEBSTRAP...]

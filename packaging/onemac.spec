@@ -1,0 +1,64 @@
+# test-env/release builds this from the files of the tarball, and defines `upstream` (the version) and `tree`.
+Name:           onemac
+Version:        %{upstream}
+Release:        1
+Summary:        Highly available virtual IP with every server active
+License:        GPL-3.0-or-later
+Recommends:     nftables
+
+# The binary is already stripped, and may be for another architecture.
+%global __os_install_post %{nil}
+%global debug_package %{nil}
+%global _build_id_links none
+
+%description
+onemac gives a group of Linux servers one virtual IP (VIP). Unlike with
+keepalived, every server is active and takes a share of the clients. When a
+server fails, the others take over its clients in under a second.
+
+%prep
+
+%build
+
+%install
+cp -a %{tree}/. %{buildroot}
+
+%post
+[ ! -d /run/systemd/system ] || systemctl daemon-reload || :
+# On an upgrade, running agents switch to the new binary in place, which clients do not notice.
+for dir in /run/onemac /run/onemac@*; do
+    onemac status --run-dir "$dir" >/dev/null 2>&1 || continue
+    onemac restart --run-dir "$dir" ||
+        echo "onemac: ${dir#/run/} is still running the old binary. To upgrade it, run: systemctl restart ${dir#/run/}" >&2
+done
+
+%preun
+# Before the package is removed, each agent hands its clients over to the other hosts.
+if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
+    systemctl disable --now onemac.service || :
+    systemctl stop 'onemac@*.service' || :
+    for dir in /run/onemac /run/onemac@*; do
+        onemac clean --run-dir "$dir" >/dev/null 2>&1 || :
+    done
+fi
+
+%postun
+[ ! -d /run/systemd/system ] || systemctl daemon-reload || :
+
+%files
+%dir /etc/onemac
+%config(noreplace) /etc/onemac/example.yaml
+/usr/sbin/onemac
+/usr/lib/systemd/system/onemac*
+/usr/lib/systemd/network/05-onemac.network
+/usr/lib/NetworkManager/conf.d/onemac.conf
+/usr/share/bash-completion/completions/onemac
+/usr/share/fish/vendor_completions.d/onemac.fish
+/usr/share/zsh/site-functions/_onemac
+%doc /usr/share/man/man?/onemac*
+%doc /usr/share/doc/onemac
+%license /usr/share/licenses/onemac
+
+%changelog
+* Sun Dec 27 2026 onemac maintainers <onemac@example.org> - 0.3.0-1
+- See /usr/share/doc/onemac/changelog.gz.
