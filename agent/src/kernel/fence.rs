@@ -17,8 +17,10 @@ use nix::libc;
 use onemac_rules::MacAddr;
 use rtnetlink::packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 
+use super::Kernel;
 use super::link::Links;
 use super::packet_filter::{ADVERTISEMENT, ICMPV6, SOLICITATION};
+use crate::config::instance::names;
 
 /// Attributes from linux/pkt_cls.h for the length and instructions of a classic BPF program.
 const TCA_BPF_OPS_LEN: u16 = 4;
@@ -33,6 +35,46 @@ const PRIORITY: u32 = 1;
 pub(super) enum Fence {
     Present,
     Missing,
+}
+
+/// Key of the warning that the kernel rejects the tc filters.
+const FENCE: &str = "fence";
+
+impl Kernel {
+    /// Attaches the secondary fence to these interfaces. The host can still serve without it, so a failure only raises
+    /// a warning.
+    pub(super) async fn ensure_fences(
+        &self,
+        fenced: &mut Vec<u32>,
+        interfaces: Vec<(u32, MacAddr)>,
+        repairs: &mut Vec<String>,
+    ) {
+        let (before, mut refused) = (std::mem::take(fenced), None);
+        for (index, mac) in interfaces {
+            let is_known = before.contains(&index);
+            match self.links.ensure_fence(index, mac, !is_known).await {
+                Ok(Fence::Missing) if is_known => repairs.push("a tc filter was missing".into()),
+                Ok(_) => {}
+                Err(errno) => {
+                    refused = Some(errno);
+                    continue;
+                }
+            }
+            fenced.push(index);
+        }
+        self.gate.set_fenced(refused.is_none());
+        let what = refused.map(|errno| {
+            format!(
+                "the kernel refuses the tc filters on {} ({}), so `nft flush ruleset` on this host can reset the connections of \
+                 other hosts",
+                names().vip_interface,
+                errno.desc()
+            )
+        });
+        let advice =
+            "load the modules sch_ingress and cls_bpf (CONFIG_NET_SCH_INGRESS and CONFIG_NET_CLS_BPF)";
+        self.warnings.set(FENCE, what, advice);
+    }
 }
 
 impl Links {

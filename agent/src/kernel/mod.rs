@@ -17,6 +17,7 @@ mod gate;
 mod guests;
 mod host_addresses;
 pub mod interface_modes;
+mod interference;
 pub mod internal_interfaces;
 mod legacy_routing;
 pub mod link;

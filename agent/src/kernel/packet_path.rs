@@ -5,11 +5,11 @@
 //! The macvlan is created in the down state and brought up last, once the rules are installed. Otherwise the switch
 //! could learn the cluster MAC, and this host could accept other hosts' clients.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use onemac_core::node::Sources;
 use onemac_rules::sysctl::Sysctl;
@@ -19,8 +19,8 @@ use onemac_rules::{
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
-use super::fence::Fence;
 use super::host_addresses::{self, HostAddress};
+use super::interference::Interference;
 use super::link::{Events, Interface, Links, ServiceInterface};
 use super::membership::Membership;
 use super::routes::{self, Route};
@@ -43,21 +43,6 @@ pub const IPV6_MTU: u32 = 1280;
 
 /// Key of the warning that the service interface cannot use IPv6.
 const IPV6: &str = "IPv6";
-
-/// Key of the warning that local clients have no route to other hosts.
-const LOCAL_CLIENTS: &str = "own programs";
-
-/// Key of the warning that the kernel rejects the tc filters.
-const FENCE: &str = "fence";
-
-/// Number of ruleset repairs within the [`INTERFERENCE`] window that indicates interference by another process. A firewall
-/// reload causes one or two repairs and interrupts only this host's clients for a few milliseconds, so a burst of
-/// reloads should not make the host release its slices.
-const RULE_REPAIRS: usize = 100;
-
-/// This many repairs within this window indicate that another process keeps undoing the agent's changes. The condition
-/// clears after a full window without repairs.
-const INTERFERENCE: (usize, Duration) = (20, Duration::from_secs(10));
 
 /// The desired state of the packet path, and the interfaces it was last set up on.
 pub(super) struct PacketPath {
@@ -158,8 +143,12 @@ impl Kernel {
         self.gate.set_interfaces(made.clone());
         let own = self.links.host_addresses(&made).await?;
         let macs = [shared.mac, gateway.as_ref().and_then(|(_, device)| device.mac)];
-        self.ensure_fences(path, made.into_iter().zip(macs.into_iter().flatten()).collect(), &mut repairs)
-            .await;
+        self.ensure_fences(
+            &mut path.fenced,
+            made.into_iter().zip(macs.into_iter().flatten()).collect(),
+            &mut repairs,
+        )
+        .await;
         let base = Base {
             service: (service.index, service.name.clone(), service.mac),
             shared: shared.index,
@@ -248,43 +237,8 @@ impl Kernel {
         let sources = host_addresses::sources(&own, path.service.index);
         let wanted =
             routes::desired_routes(&all[0].addresses, &path.wanted.prefixes, &sources, &path.service, index);
-        self.ensure_routes(path, wanted).await;
+        self.ensure_routes(&mut path.routes, wanted).await;
         Ok(repairs)
-    }
-
-    /// Attaches the secondary fence to these interfaces. The host can still serve without it, so a failure only raises
-    /// a warning.
-    async fn ensure_fences(
-        &self,
-        path: &mut PacketPath,
-        interfaces: Vec<(u32, MacAddr)>,
-        repairs: &mut Vec<String>,
-    ) {
-        let (before, mut refused) = (std::mem::take(&mut path.fenced), None);
-        for (index, mac) in interfaces {
-            let is_known = before.contains(&index);
-            match self.links.ensure_fence(index, mac, !is_known).await {
-                Ok(Fence::Missing) if is_known => repairs.push("a tc filter was missing".into()),
-                Ok(_) => {}
-                Err(errno) => {
-                    refused = Some(errno);
-                    continue;
-                }
-            }
-            path.fenced.push(index);
-        }
-        self.gate.set_fenced(refused.is_none());
-        let what = refused.map(|errno| {
-            format!(
-                "the kernel refuses the tc filters on {} ({}), so `nft flush ruleset` on this host can reset the connections of \
-                 other hosts",
-                names().vip_interface,
-                errno.desc()
-            )
-        });
-        let advice =
-            "load the modules sch_ingress and cls_bpf (CONFIG_NET_SCH_INGRESS and CONFIG_NET_CLS_BPF)";
-        self.warnings.set(FENCE, what, advice);
     }
 
     /// Applies the sysctls that depend on other interfaces' addresses. Those addresses can change at any time, so this
@@ -295,24 +249,6 @@ impl Kernel {
         sysctls.release("use_oif_addrs_only", &sources)?;
         sysctls.apply(&sources)?;
         sysctls.apply(&host_addresses::arp_settings(own, &path.wanted.vips, path.service.index)).map(drop)
-    }
-
-    async fn ensure_routes(&self, path: &mut PacketPath, wanted: BTreeSet<Route>) {
-        if path.routes.as_ref() == Some(&wanted) && self.links.has_routes(&wanted).await {
-            return;
-        }
-        let failure = self.links.set_routes(&wanted).await.err();
-        path.routes = failure.is_none().then_some(wanted);
-        let what = failure.map(|error| {
-            format!(
-                "{error}, so programs on this host or clients in a VIP's subnet may not reach the service"
-            )
-        });
-        self.warnings.set(
-            LOCAL_CLIENTS,
-            what,
-            "the agent tries again every second; see `ip route show table all proto 147`",
-        );
     }
 
     /// Returns `false` if there is an IPv6 VIP but the service interface cannot use IPv6. Such a host continues with
@@ -486,36 +422,6 @@ impl Kernel {
         }
     }
 
-    fn track_interference(
-        &self,
-        fight: &mut Interference,
-        repaired: bool,
-        rules: u64,
-        what: Option<&String>,
-    ) {
-        let before = fight.on;
-        fight.note(Instant::now(), repaired, rules);
-        match (before, fight.on) {
-            (false, true) => {
-                let what = what.map_or("the nftables rules were changed", String::as_str);
-                self.warnings.raise(
-                    "fight",
-                    format!(
-                        "another program keeps changing onemac's interfaces or rules on this host (last \
-                         change: {what})"
-                    ),
-                    format!(
-                        "find the program with `nft monitor` and `ip monitor`, and stop it; the other hosts \
-                         serve this host's clients until there has been no change for {} seconds",
-                        INTERFERENCE.1.as_secs()
-                    ),
-                );
-            }
-            (true, false) => self.warnings.clear("fight"),
-            _ => {}
-        }
-    }
-
     /// Returns the state of the path immediately after setup.
     pub async fn path_state(&self) -> PathState {
         let path = self.path.lock().await;
@@ -624,64 +530,4 @@ fn settings(wanted: &DesiredState, takes_v6: bool) -> (Vec<Sysctl>, Vec<Sysctl>)
         [&names().vip_interface, &names().gateway].iter().any(|device| path.contains(&format!("/{device}/")))
     };
     onemac_rules::sysctl::required_for(wanted, takes_v6).into_iter().partition(|s| of_made(&s.path))
-}
-
-/// Tracks recent repairs to detect another process that keeps undoing the agent's changes.
-#[derive(Debug, Default)]
-struct Interference {
-    repairs: VecDeque<Instant>,
-    rule_repairs: VecDeque<Instant>,
-    rules: u64,
-    on: bool,
-}
-
-impl Interference {
-    /// Records a check of the packet path. `rules` is the total number of ruleset repairs since startup.
-    fn note(&mut self, now: Instant, repaired: bool, rules: u64) {
-        let (many, span) = INTERFERENCE;
-        let rules = rules.saturating_sub(std::mem::replace(&mut self.rules, rules));
-        let rules = usize::try_from(rules).unwrap_or(RULE_REPAIRS).min(RULE_REPAIRS);
-        let mut is_frequent = false;
-        for (times, new, limit) in
-            [(&mut self.repairs, usize::from(repaired), many), (&mut self.rule_repairs, rules, RULE_REPAIRS)]
-        {
-            times.extend(std::iter::repeat_n(now, new));
-            while times.len() > limit || times.front().is_some_and(|&at| now.duration_since(at) >= span) {
-                times.pop_front();
-            }
-            is_frequent |= times.len() >= limit;
-        }
-        self.on = is_frequent || self.on && !(self.repairs.is_empty() && self.rule_repairs.is_empty());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn frequent_repairs_count_as_interference_until_they_stop() {
-        let (start, mut fight) = (Instant::now(), Interference::default());
-        let at = |ms| start + Duration::from_millis(ms);
-        (0..19).for_each(|n| fight.note(at(n * 50), true, 0));
-        assert!(!fight.on);
-        fight.note(at(1000), false, 0);
-        assert!(!fight.on, "nothing was repaired");
-        fight.note(at(1100), true, 1);
-        assert!(fight.on);
-        fight.note(at(9000), true, 1);
-        fight.note(at(18_900), false, 1);
-        assert!(fight.on, "the last one is less than ten seconds ago");
-        fight.note(at(19_000), false, 1);
-        assert!(!fight.on);
-    }
-
-    #[test]
-    fn tolerates_firewall_reload_burst_but_not_a_loop() {
-        let (now, mut fight) = (Instant::now(), Interference::default());
-        fight.note(now, false, 40);
-        assert!(!fight.on);
-        fight.note(now, false, 100);
-        assert!(fight.on);
-    }
 }

@@ -18,6 +18,7 @@ use nix::errno::Errno;
 use onemac_rules::{CHECKS_GROUP, LOCAL_PRIORITY};
 use rtnetlink::packet_core::NLM_F_CREATE;
 
+use super::Kernel;
 use super::link::{Links, ServiceInterface};
 use super::rtnl::{self, attribute, family, netlink_failure};
 use crate::config::instance::names;
@@ -83,6 +84,34 @@ pub(super) fn desired_routes(
 pub(super) fn deletion(vip: IpAddr) -> RouteMessage {
     let metric = u32::from(vip.is_ipv6());
     Route { is_local: true, to: vip.into(), interface: 0, metric, source: None, mtu: None }.message()
+}
+
+/// Key of the warning that local clients have no route to other hosts.
+const LOCAL_CLIENTS: &str = "own programs";
+
+impl Kernel {
+    /// Installs the routes unless the kernel still has them. `installed` records the last successful installation.
+    pub(super) async fn ensure_routes(
+        &self,
+        installed: &mut Option<BTreeSet<Route>>,
+        wanted: BTreeSet<Route>,
+    ) {
+        if installed.as_ref() == Some(&wanted) && self.links.has_routes(&wanted).await {
+            return;
+        }
+        let failure = self.links.set_routes(&wanted).await.err();
+        *installed = failure.is_none().then_some(wanted);
+        let what = failure.map(|error| {
+            format!(
+                "{error}, so programs on this host or clients in a VIP's subnet may not reach the service"
+            )
+        });
+        self.warnings.set(
+            LOCAL_CLIENTS,
+            what,
+            "the agent tries again every second; see `ip route show table all proto 147`",
+        );
+    }
 }
 
 impl Links {
