@@ -23,7 +23,7 @@ mod userdata;
 pub use desired::{
     Affinity, CHECKS_GROUP, DesiredState, FORWARD_SLOTS, Forward, ForwardedConnection, Forwarding, Gateway,
     Indexes, LOCAL_PRIORITY, Lease, MAX_INTERNAL_INTERFACES, MAX_REMOTE_CONNECTIONS, Persistence, Probes,
-    RELAYED_RETENTION, RealServer, ServerLocation, ServerTraffic, Service, SliceState, Token,
+    RELAYED_RETENTION, RealServer, Route, ServerLocation, ServerTraffic, Service, SliceState, Token,
     director_source_mac, gateway_mac, joined_group, macvlan_mac, ruleset,
 };
 pub use model::{MacAddr, Protocol, TABLE};

@@ -117,7 +117,9 @@ fn listen(socket: &PacketSocket, wanted: &DesiredState, found: &mut Holders) -> 
         let Some(len) = socket.receive(&mut buffer, left)? else { continue };
         let answer = parse_reply(&buffer[..len]).filter(|(vip, _)| wanted.vips.contains(vip));
         match answer {
-            Some((_, mac)) if mac == wanted.cluster_mac => {
+            // In relay mode, a cluster host replies with its own MAC address, like any other machine. The core keeps this
+            // host from serving unless it hears from a serving peer.
+            Some((_, mac)) if mac == wanted.cluster_mac || wanted.is_relay_mode() => {
                 found.with_cluster_mac = buffer[6..].first_chunk().copied().map(MacAddr);
             }
             Some((vip, mac)) => drop(found.others.insert(vip, mac)),

@@ -28,6 +28,7 @@ mod not_routed;
 pub mod packet;
 pub mod packet_filter;
 mod packet_path;
+pub mod responder;
 pub mod return_path;
 mod reverse_path;
 pub mod route_lookup;
@@ -290,7 +291,8 @@ impl Kernel {
     /// This is skipped if something else has the address, because it would lose its clients.
     pub async fn announce(&self) -> Result<()> {
         let wanted = self.path.lock().await.wanted.clone();
-        if self.links.describe_local_conflict(&wanted.vips).await?.is_some() {
+        // In relay mode, each VIP is announced by the host that receives it.
+        if wanted.is_relay_mode() || self.links.describe_local_conflict(&wanted.vips).await?.is_some() {
             return Ok(());
         }
         let gateway = match &wanted.gateway {

@@ -17,7 +17,7 @@ use std::time::Duration;
 use onemac_core::node::Sources;
 use onemac_core::time::Time;
 use onemac_rules::netlink::Error;
-use onemac_rules::{DesiredState, Forward, MacAddr, ProbeArrivals, Service, SliceState};
+use onemac_rules::{DesiredState, Forward, MacAddr, ProbeArrivals, Route, Service, SliceState};
 use tokio::sync::{Notify, mpsc as async_mpsc, oneshot};
 
 use self::lease::LeaseHandle;
@@ -45,6 +45,15 @@ pub struct Leftover {
     pub services: BTreeMap<String, BTreeMap<u32, SliceState>>,
     /// Expiry time of the lease, or `None` if there is no active lease.
     pub lease_until: Option<Time>,
+}
+
+/// In relay mode, the other live hosts and the packets that they need.
+#[derive(Clone, Debug)]
+pub struct Routes {
+    /// The hosts' MAC addresses. Frames from them count as relayed.
+    pub hosts: BTreeSet<MacAddr>,
+    /// The route of each slice, keyed by service.
+    pub services: BTreeMap<String, BTreeMap<u32, Route>>,
 }
 
 /// The result of checking the rules.
@@ -100,6 +109,10 @@ enum Request {
     Forward(Vec<Forward>),
     /// Also accept delivery probes from these MAC addresses.
     AllowProbesFrom(BTreeSet<MacAddr>),
+    /// Replace the routes of relay mode.
+    Routes(Routes),
+    /// Read the number of packets that other machines have sent for relaying, replying with `None` on failure.
+    PacketsToRelay { done: oneshot::Sender<Option<u64>> },
     /// Read the delivery probe counters, replying with `None` on failure. If `trace` is set, also start counting probes
     /// in the input rules.
     ProbeCounters { trace: bool, done: oneshot::Sender<Option<Traces>> },
@@ -191,6 +204,18 @@ impl Netfilter {
     /// Adds MAC addresses from which delivery probes are accepted.
     pub fn allow_probes_from(&self, hosts: BTreeSet<MacAddr>) {
         let _ = self.requests.send(Request::AllowProbesFrom(hosts));
+    }
+
+    /// Replaces the routes of relay mode.
+    pub fn set_routes(&self, routes: Routes) {
+        let _ = self.requests.send(Request::Routes(routes));
+    }
+
+    /// Requests the number of packets that other machines have sent to this host for relaying.
+    pub fn packets_to_relay(&self) -> oneshot::Receiver<Option<u64>> {
+        let (done, answer) = oneshot::channel();
+        let _ = self.requests.send(Request::PacketsToRelay { done });
+        answer
     }
 
     /// Requests the counters of recent delivery probes from the thread. Probes are traced through to the input rules

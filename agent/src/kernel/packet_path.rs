@@ -137,6 +137,9 @@ impl Kernel {
         if path.wanted.router {
             sysctl::require_forwarding(&service.name, &path.wanted.vips)?;
         }
+        if path.wanted.is_relay_mode() && self.links.is_bridged(service.index).await? {
+            sysctl::require_no_bridge_netfilter(&service.name, &path.wanted.vips)?;
+        }
         let shared = self.ensure_macvlan(path, &service, &mut repairs).await?;
         let gateway = ensure_gateway_interface(&self.links, &mut path.wanted).await?;
         let made = indices(&shared, &gateway);
@@ -487,7 +490,7 @@ pub(super) async fn indexes(
     shared: &Interface,
 ) -> Result<Indexes> {
     let macvlan_on_bridge = links.is_bridged(service.index).await?.then_some(shared.index);
-    Ok(Indexes { interface: service.index, macvlan_on_bridge })
+    Ok(Indexes { interface: service.index, macvlan_on_bridge, macvlan: shared.index })
 }
 
 /// Returns the gateway properties that the rules depend on.

@@ -12,16 +12,19 @@ pub(super) const ND_LINK_ADDRESS: RawField = RawField { base: Base::Network, off
 
 impl Plan<'_> {
     pub(super) fn egress(&self) -> Chain {
-        let cluster_mac = Value::Mac(self.wanted.cluster_mac);
+        let advertised = self.wanted.advertised_mac();
         let mut rules = vec![self.renewal()];
         rules.extend(self.advertise_multicast_mac());
         if !self.vips4.is_empty() {
             rules.push(rule(
-                "Guard: never announce a VIP with this host's own MAC address.",
+                match self.wanted.is_relay_mode() {
+                    true => "Guard: never announce a VIP with the macvlan interface's MAC address.",
+                    false => "Guard: never announce a VIP with this host's own MAC address.",
+                },
                 "guard: wrong MAC announced",
                 vec![
                     Statement::In(Expr::Field(Field::ArpSaddrIp), VIPS4.into()),
-                    Statement::Compare(Expr::Field(Field::ArpSaddrEther), Op::Ne, cluster_mac.clone()),
+                    Statement::Compare(Expr::Field(Field::ArpSaddrEther), Op::Ne, Value::Mac(advertised)),
                     Statement::Counter,
                     drop(),
                 ],
@@ -35,11 +38,7 @@ impl Plan<'_> {
                 vec![
                     Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()),
                     Statement::In(Expr::Field(Field::Ip6Saddr), VIPS6.into()),
-                    Statement::Compare(
-                        Expr::Raw(ND_LINK_ADDRESS),
-                        Op::Ne,
-                        Value::Raw(self.wanted.cluster_mac.0.to_vec()),
-                    ),
+                    Statement::Compare(Expr::Raw(ND_LINK_ADDRESS), Op::Ne, Value::Raw(advertised.0.to_vec())),
                     Statement::Counter,
                     drop(),
                 ],

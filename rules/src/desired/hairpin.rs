@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use super::{
-    PACKET_HOST, Plan, VIPS4, VIPS6, accept, chain,
+    Indexes, PACKET_HOST, Plan, VIPS4, VIPS6, accept, chain,
     egress::EGRESS_PRIORITY,
     fields::{UNFRAGMENTED4, UNFRAGMENTED6},
     forward::{TCP, UDP},
@@ -112,12 +112,15 @@ impl Plan<'_> {
             let update = Statement::Update(CLIENT_PORTS.into(), Expr::ProtocolSourcePort);
             rule("Expect a reply.", "", vec![Statement::Compare(Expr::L4Proto, Op::Eq, protocol), update])
         };
+        // In relay mode, a frame that the macvlan interface sends to itself arrives at this host's ingress chain, which
+        // relays it.
+        let Indexes { interface, macvlan, .. } = self.wanted.indexes;
         let send = vec![
             Statement::SetRaw(DESTINATION_MAC, self.wanted.cluster_mac.0.to_vec()),
             Statement::SetRaw(SOURCE_MAC, self.wanted.interface_mac.0.to_vec()),
             Statement::SetPriority(0),
             Statement::Counter,
-            Statement::ForwardTo(self.wanted.indexes.interface),
+            Statement::ForwardTo(if self.wanted.is_relay_mode() { macvlan } else { interface }),
         ];
         vec![remember(TCP), remember(UDP), rule("Send it through the service interface.", "", send)]
     }

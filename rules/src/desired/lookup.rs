@@ -2,7 +2,7 @@
 
 use super::{
     FIRST_ICMPV6_INFORMATIONAL, ICMP_ERRORS, IPPROTO_ICMPV6, ND_SOLICIT, PACKET_HOST, Plan, TARGETS6, VIPS4,
-    accept, drop, drop_unmapped_slice, fields::*, goto, rule,
+    accept, chain, drop, drop_unmapped_slice, fields::*, goto, rule,
 };
 use crate::model::*;
 
@@ -14,6 +14,7 @@ const IPPROTO_ICMP: u8 = 1;
 impl Plan<'_> {
     pub(super) fn ingress(&self) -> Chain {
         let mut rules = self.back_from_reentry();
+        rules.extend(self.relay_ingress_rules());
         rules.extend(self.peer_director_rule());
         rules.extend(self.addresses_first());
         rules.extend(self.ports_first());
@@ -94,7 +95,7 @@ impl Plan<'_> {
                 vec![Statement::In(Expr::Field(Field::ArpDaddrIp), VIPS4.into()), goto("asked4")],
             ));
         }
-        if !self.vips6.is_empty() {
+        if !self.vips6.is_empty() && !self.wanted.is_relay_mode() {
             rules.push(rule(
                 "The same for IPv6 neighbour solicitations that are sent to a VIP's multicast group.",
                 "",
@@ -196,6 +197,10 @@ impl Plan<'_> {
     }
 
     pub(super) fn arp_request_chain(&self) -> Chain {
+        if self.wanted.is_relay_mode() {
+            let rules = vec![self.leave_to_agent(Vec::new())];
+            return chain("asked4", "ARP for a VIP", "ARP requests for a VIP.", rules);
+        }
         Chain {
             name: "asked4".into(),
             hook: None,

@@ -25,9 +25,11 @@ mod persistent;
 mod port_services;
 mod ports;
 mod probes;
+mod relay;
 mod remote_connections;
 mod resumption;
 mod routed;
+mod routes;
 mod server_replies;
 mod service;
 mod sets;
@@ -58,9 +60,12 @@ pub use self::peer_directors::director_source_mac;
 pub use self::persistent::Persistence;
 pub use self::probes::Probes;
 pub(crate) use self::probes::{HOSTS, PROBE_RETENTION, PROBE_SETS};
+pub(crate) use self::relay::FOREIGN;
 pub use self::remote_connections::MAX_REMOTE_CONNECTIONS;
 pub(crate) use self::remote_connections::{REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6};
 pub(crate) use self::routed::TRANSIT;
+pub(crate) use self::routes::HOLDERS;
+pub use self::routes::Route;
 pub use self::service::{Affinity, Service, SliceState};
 pub(crate) use self::service::{RELAYS, SLICES, kind_and_service};
 pub use self::sets::RELAYED_RETENTION;
@@ -181,6 +186,8 @@ pub struct Indexes {
     pub interface: u32,
     /// The macvlan interface that holds the VIPs, if the service interface is a bridge or a VLAN on one.
     pub macvlan_on_bridge: Option<u32>,
+    /// The macvlan interface that holds the VIPs.
+    pub macvlan: u32,
 }
 
 impl DesiredState {
@@ -224,7 +231,7 @@ pub(crate) fn edits(from: &DesiredState, to: &DesiredState) -> Result<Vec<Vec<Ed
         vec![remote_connections::edits(from, to).chain(probes::edit(from, to)).chain(lease).collect()];
     for new in &to.services {
         let old = from.services.iter().find(|old| old.has_same_rules(new)).ok_or_else(|| new.name.clone())?;
-        if old.slices != new.slices {
+        if old.slices != new.slices || old.routes != new.routes {
             edits.push(service::edits(old, new).into_iter().chain(gateway::edit(to, old, new)).collect());
         }
     }
@@ -285,6 +292,7 @@ impl<'a> Plan<'a> {
         chains.extend(self.port_chains());
         chains.extend(self.services());
         chains.extend(self.slice_states());
+        chains.extend(self.relay_chains());
         chains.extend(self.gateway_chains());
         chains.extend(self.reentered());
         chains.extend(self.hairpin_chains());
@@ -427,10 +435,12 @@ mod tests {
     fn all_referenced_sets_and_chains_exist() {
         for vips in ["192.0.2.1", "2001:db8::1", "192.0.2.1 2001:db8::1"] {
             for tracked in [true, false] {
-                let vips = vips.split(' ').map(|a| a.parse().unwrap()).collect();
-                let services = vec![Service::catch_all("default", tracked)];
-                let rules = ruleset(&DesiredState { vips, services, ..wanted() });
-                rules.tables.iter().for_each(names_exist);
+                for routes in [None, Some(BTreeMap::new())] {
+                    let vips = vips.split(' ').map(|a| a.parse().unwrap()).collect();
+                    let services = vec![Service { routes, ..Service::catch_all("default", tracked) }];
+                    let rules = ruleset(&DesiredState { vips, services, ..wanted() });
+                    rules.tables.iter().for_each(names_exist);
+                }
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::{INCOMING, LEASED, MOVING, RELAYING, SHARED, SUCCESSOR, TAKING};
+use super::{INCOMING, LEASED, MOVING, RELAYING, Route, SHARED, SUCCESSOR, TAKING, relay::VIA};
 use crate::model::*;
 
 /// State of a slice on this host, which determines what happens to its packets. docs/internals/handover.md shows how a
@@ -33,6 +33,13 @@ pub enum SliceState {
     /// Only packets of local TCP connections, and packets that another host relays to this host's own MAC address, are
     /// accepted.
     Incoming,
+}
+
+impl SliceState {
+    /// Whether new flows are accepted without having been relayed by the slice's owner.
+    pub(super) fn accepts(self) -> bool {
+        matches!(self, Self::Own | Self::Shared | Self::Successor | Self::Taking)
+    }
 }
 
 /// Which properties of a client determine its slice.
@@ -84,6 +91,9 @@ pub struct Service {
     pub affinity: Affinity,
     /// State of each slice. Slices that are not listed are foreign.
     pub slices: BTreeMap<u32, SliceState>,
+    /// In relay mode, the other hosts that need each slice's packets. `None` in the link modes that flood. Relay mode
+    /// applies to all services or to none, and requires [`DesiredState::probes`](super::DesiredState::probes).
+    pub routes: Option<BTreeMap<u32, Route>>,
 }
 
 impl Service {
@@ -103,6 +113,7 @@ impl Service {
             vips,
             affinity,
             slices,
+            routes: None,
         }
     }
 
@@ -119,8 +130,7 @@ impl Service {
 
     /// Whether any slice accepts new flows.
     pub fn accepts(&self) -> bool {
-        use SliceState::*;
-        self.slices.values().any(|state| matches!(state, Own | Shared | Successor | Taking))
+        self.slices.values().any(|state| state.accepts())
     }
 
     /// Whether the rules drop all packets of this slice unconditionally.
@@ -134,7 +144,10 @@ impl Service {
             (service.tracked, service.cut, service.datagrams_tracked, service.sessions, service.affinity)
         };
         let takes = |service: &Self| (service.ports.clone(), service.portless.clone(), service.vips.clone());
-        self.name == other.name && rules(self) == rules(other) && takes(self) == takes(other)
+        self.name == other.name
+            && self.routes.is_some() == other.routes.is_some()
+            && rules(self) == rules(other)
+            && takes(self) == takes(other)
     }
 
     /// Whether the two services have a VIP in common.
@@ -188,6 +201,7 @@ impl Service {
     pub(crate) fn slice_element(&self, slice: u32) -> Element {
         let goto = |chain: &str| Verdict::Goto(self.object_name(chain));
         let verdict = match (self.state(slice), self.tracked) {
+            _ if self.routes.is_some() => self.relay_verdict(slice),
             (SliceState::Foreign, _) | (SliceState::Moving, false) => Verdict::Drop,
             (SliceState::Relaying(_), _) if self.cut => Verdict::Drop,
             (SliceState::Own, _) | (SliceState::Shared | SliceState::Successor, false) => goto(LEASED),
@@ -203,18 +217,14 @@ impl Service {
 
     /// Returns a slice's element in the relay map, or `None` if the slice is not being relayed.
     pub(crate) fn relay_element(&self, slice: u32) -> Option<Element> {
-        match self.state(slice) {
-            SliceState::Relaying(to) => {
-                Some(Element { key: Key::Slice(slice), timeout: None, data: Some(Data::Mac(to)) })
-            }
-            _ => None,
-        }
+        let to = self.relay_target(slice)?;
+        Some(Element { key: Key::Slice(slice), timeout: None, data: Some(Data::Mac(to)) })
     }
 
     /// Returns the slice state that a verdict in the slice map represents. `chain` is empty if the verdict has no
     /// target chain.
     pub(crate) fn state_of(chain: &str, relay: Option<MacAddr>) -> SliceState {
-        match kind_and_service(chain).0 {
+        match kind_and_service(chain).0.trim_start_matches(VIA) {
             LEASED => SliceState::Own,
             SHARED => SliceState::Shared,
             SUCCESSOR => SliceState::Successor,
@@ -239,9 +249,10 @@ pub(crate) fn kind_and_service(object: &str) -> (&str, &str) {
     object.split_once('_').unwrap_or((object, DEFAULT))
 }
 
-/// Returns the edits to a service's slice and relay maps needed to get from `from` to `to`.
-pub(super) fn edits(from: &Service, to: &Service) -> [Edit; 2] {
-    let slices: BTreeSet<u32> = from.slices.keys().chain(to.slices.keys()).copied().collect();
+/// Returns the edits to a service's slice, relay and holder maps needed to get from `from` to `to`.
+pub(super) fn edits(from: &Service, to: &Service) -> Vec<Edit> {
+    let routed = [from, to].into_iter().flat_map(|service| &service.routes).flat_map(BTreeMap::keys);
+    let slices: BTreeSet<u32> = from.slices.keys().chain(to.slices.keys()).chain(routed).copied().collect();
     let edit = |set, element: &dyn Fn(&Service, u32) -> Option<Element>| {
         // The number of slices is part of the map's declaration, so elements do not need it.
         let key = KeyType::Slice { of: 0 };
@@ -255,10 +266,13 @@ pub(super) fn edits(from: &Service, to: &Service) -> [Edit; 2] {
         }
         edit
     };
-    [
+    let mut edits = vec![
         edit(to.slices_map(), &|service, n| Some(service.slice_element(n))),
         edit(to.relays_map(), &Service::relay_element),
-    ]
+    ];
+    let holders = to.holder_maps().enumerate();
+    edits.extend(holders.map(|(map, name)| edit(name, &|service, n| service.holder_element(map, n))));
+    edits
 }
 
 #[cfg(test)]
@@ -278,7 +292,7 @@ mod tests {
         let from = service(true, &[(1, Own), (2, Own), (3, Relaying(B)), (4, Relaying(B)), (5, Foreign)]);
         let to = service(true, &[(1, Own), (2, Relaying(B)), (3, Relaying(C)), (4, Moving)]);
         let keys = |elements: &[Element]| elements.iter().map(|e| e.key.to_nft()).collect::<Vec<_>>();
-        let [slices, relays] = edits(&from, &to);
+        let [slices, relays] = edits(&from, &to).try_into().unwrap();
         assert_eq!(
             (keys(&slices.out), keys(&slices.into)),
             (vec!["2".into(), "4".into()], vec!["2".into(), "4".into()])

@@ -60,6 +60,7 @@ impl Plan<'_> {
         sets.extend(self.port_maps());
         for service in self.all() {
             sets.extend(self.slices(service));
+            sets.extend(self.holder_sets(service));
         }
         for (name, time, comment, why) in [
             (

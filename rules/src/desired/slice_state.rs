@@ -38,7 +38,7 @@ impl Plan<'_> {
             self.under_lease(vec![Statement::Verdict(Verdict::Return)]),
         )];
         chains.extend(self.delivered());
-        chains.push(self.fingerprint());
+        chains.extend((!self.wanted.is_relay_mode()).then(|| self.fingerprint()));
         // Each service has its own chains, so that accepted packets are counted per service without an extra lookup.
         chains.extend(self.all().flat_map(|service| self.state_chains(service)));
         chains
@@ -54,12 +54,11 @@ impl Plan<'_> {
         if service.tracked {
             chains.extend([self.shared(service), self.successor(service), self.moving(service)]);
         }
-        chains.extend([
-            self.taking(service),
-            self.incoming(service),
-            self.relayed(service),
-            self.relaying(service),
-        ]);
+        // Without flooding, no packet arrives twice.
+        if !self.wanted.is_relay_mode() {
+            chains.extend([self.taking(service), self.incoming(service), self.relayed(service)]);
+        }
+        chains.push(self.relaying(service));
         chains
     }
 
@@ -127,13 +126,15 @@ impl Plan<'_> {
         rules.extend((!self.vips6.is_empty()).then(|| as_own(IP6)));
         rules.push(rule("ARP goes to the macvlan interface.", "", vec![to_shared, accept()]));
         let (comment, why) = ("accepted: in by the service device", "Accepted packets.");
+        let guard =
+            if self.wanted.is_relay_mode() { self.drop_own_packets() } else { self.misdirected_rule() };
         match self.direct_dispatch_rules() {
             None => {
-                rules.insert(0, self.misdirected_rule());
+                rules.insert(0, guard);
                 vec![chain(DELIVERED, comment, why, rules)]
             }
             Some(mut first) => {
-                first.insert(0, self.misdirected_rule());
+                first.insert(0, guard);
                 let comment = "accepted: to real servers, or in by the service device";
                 let mut chains = vec![chain(DELIVERED, comment, why, first)];
                 chains.extend(self.direct_chains(rules));
@@ -426,14 +427,15 @@ impl Plan<'_> {
         for error in self.icmp_errors() {
             rules.push(rule("ICMP errors about packets from this host.", "", vec![error, stay.clone()]));
         }
-        rules.extend([
-            rule(
+        // In relay mode, every packet is sent to this host's own MAC address.
+        if !self.wanted.is_relay_mode() {
+            rules.push(rule(
                 "Never relay a packet twice, because it could loop.",
                 "guard: relayed twice",
                 vec![Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST), Statement::Counter, drop()],
-            ),
-            rule("Only while the lease is valid.", "", vec![jump(FENCE)]),
-        ]);
+            ));
+        }
+        rules.push(rule("Only while the lease is valid.", "", vec![jump(FENCE)]));
         let mut send = |mut which: Vec<Statement>, client: HashInput| {
             which.extend([
                 Statement::SetMacFrom(Field::EtherDaddr, self.slice_of(client), service.relays_map()),
@@ -534,7 +536,7 @@ fn accepted(to: &str, why: &str, comment: &str, mut matching: Vec<Statement>) ->
 }
 
 /// Matches the non-initial fragments of an IPv4 TCP segment.
-fn later_fragment() -> [Statement; 2] {
+pub(super) fn later_fragment() -> [Statement; 2] {
     [
         Statement::Compare(Expr::L4Proto, Op::Eq, TCP),
         Statement::Compare(Expr::Ip4FragmentOffset, Op::Ne, Value::Zero),

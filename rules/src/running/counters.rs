@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    desired::{DELIVERED, RELAYS, SLICES, kind_and_service},
+    desired::{DELIVERED, FOREIGN, RELAYS, SLICES, kind_and_service},
     model::Family,
     netlink::{Error, Netfilter, read},
 };
@@ -15,11 +15,22 @@ pub struct PacketCounts {
     pub all: u64,
     /// Packets that this host accepted, including segments of moved slices that conntrack drops afterwards.
     pub accepted: u64,
-    /// Packets that this host relayed to the new owner of their slice.
+    /// Packets that this host relayed to the owner of their slice.
     pub relayed: u64,
 }
 
 impl Netfilter {
+    /// In relay mode, returns how many packets other machines have sent to this host for slices that it has no part in.
+    pub fn packets_to_relay(&mut self) -> Result<u64, Error> {
+        let (home, mut packets) = (self.table_id(Family::Netdev), 0);
+        read::each_counter(&mut self.socket, home, &mut |chain, names, counter| {
+            if kind_and_service(chain).0 == FOREIGN && names.is_empty() {
+                packets += counter.packets;
+            }
+        })?;
+        Ok(packets)
+    }
+
     /// Reads the packet counts of each service. The result is empty if no rules are installed. It is not an atomic
     /// snapshot, because packets keep arriving while the counters are read.
     pub fn packet_counts(&mut self) -> Result<BTreeMap<String, PacketCounts>, Error> {

@@ -8,8 +8,8 @@ use std::{
 use super::renewal;
 use crate::{
     desired::{
-        EGRESS, HOSTS, LEASE, Lease, REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6, SLICES, Service, SliceState,
-        Token, kind_and_service,
+        EGRESS, HOLDERS, HOSTS, LEASE, Lease, RELAYS, REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6, Route,
+        SLICES, Service, SliceState, Token, kind_and_service,
     },
     model::{Family, MacAddr},
     netlink::{Error, Netfilter, Socket, TableId, keys, read},
@@ -20,6 +20,8 @@ use crate::{
 pub struct ReadBack {
     /// States of all slices that are not foreign, by service name.
     pub services: BTreeMap<String, BTreeMap<u32, SliceState>>,
+    /// In relay mode, the routes of the slices, by service name.
+    pub routes: BTreeMap<String, BTreeMap<u32, Route>>,
     /// Clients whose connections are on other hosts, as in [`Wanted::remote_connections`](crate::Wanted::elsewhere).
     pub elsewhere: BTreeSet<(IpAddr, u16)>,
     /// The hosts whose delivery probes are let through.
@@ -48,6 +50,7 @@ fn read_back(socket: &mut Socket, home: TableId<'_>) -> Result<Option<ReadBack>,
     let sets = read::sets(socket, home)?;
     let (mut services, mut elsewhere) = (BTreeMap::new(), BTreeSet::new());
     let mut hosts = BTreeSet::new();
+    let mut routes: BTreeMap<String, BTreeMap<u32, Route>> = BTreeMap::new();
     for set in &sets {
         if [REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6].contains(&set.name.as_str()) {
             let clients = read::elements(socket, home, &set.name)?;
@@ -57,14 +60,35 @@ fn read_back(socket: &mut Socket, home: TableId<'_>) -> Result<Option<ReadBack>,
             let found = read::elements(socket, home, HOSTS)?;
             hosts.extend(found.keys().filter_map(|key| Some(MacAddr(key.as_slice().try_into().ok()?))));
         }
-        if let (SLICES, name) = kind_and_service(&set.name) {
+        let (kind, name) = kind_and_service(&set.name);
+        if kind == RELAYS || HOLDERS.contains(&kind) {
+            for (slice, mac) in macs(socket, home, &set.name)? {
+                let route = routes.entry(name.to_owned()).or_default().entry(slice).or_default();
+                route.holders.push(mac);
+                route.owner = route.owner.or((kind == RELAYS).then_some(mac));
+            }
+        }
+        if kind == SLICES {
             services.insert(name.to_owned(), slices(socket, home, &Service::catch_all(name, false))?);
         }
     }
     let lease = renewal::remaining_lease(&sets, &read::remaining_timeouts(socket, home, LEASE)?);
     // The token is the only 8-byte comparison in that chain.
     let token = read::first_cmp_constant(socket, home, EGRESS)?.map(Token::new);
-    Ok(Some(ReadBack { services, elsewhere, hosts, lease, token }))
+    Ok(Some(ReadBack { services, routes, elsewhere, hosts, lease, token }))
+}
+
+fn number(key: &[u8]) -> Option<u32> {
+    key.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes))
+}
+
+/// Reads a map from slices to MAC addresses.
+fn macs(socket: &mut Socket, home: TableId<'_>, map: &str) -> Result<BTreeMap<u32, MacAddr>, Error> {
+    let elements = read::elements(socket, home, map)?;
+    let all = elements.iter();
+    Ok(all
+        .filter_map(|(key, e)| Some((number(key)?, MacAddr(e.data.as_deref()?.try_into().ok()?))))
+        .collect())
 }
 
 /// Reads all slices of a service that are not foreign.
@@ -73,11 +97,7 @@ fn slices(
     home: TableId<'_>,
     service: &Service,
 ) -> Result<BTreeMap<u32, SliceState>, Error> {
-    let number = |key: &[u8]| key.first_chunk().map(|b| u32::from_ne_bytes(*b));
-    let relays: BTreeMap<u32, MacAddr> = read::elements(socket, home, &service.relays_map())?
-        .iter()
-        .filter_map(|(key, e)| Some((number(key)?, MacAddr(e.data.as_deref()?.try_into().ok()?))))
-        .collect();
+    let relays = macs(socket, home, &service.relays_map())?;
     let mut slices = BTreeMap::new();
     for (key, element) in read::elements(socket, home, &service.slices_map())? {
         let (Some(n), Some((_, chain))) = (number(&key), element.verdict) else { continue };

@@ -17,7 +17,7 @@ use tokio::sync::mpsc as async_mpsc;
 
 use super::lease::{self, LeaseHandle};
 use super::watch::{Watch, unwatched};
-use super::{Committed, Leftover, Request, RulesState, Shared, Traces};
+use super::{Committed, Leftover, Request, Routes, RulesState, Shared, Traces};
 use crate::kernel::connection_reset;
 use crate::kernel::xdp::XdpFilter;
 use crate::observe::events::{Kind, NewEvent};
@@ -77,6 +77,9 @@ impl State {
             }
             for service in &mut wanted.services {
                 service.slices = left.services.get(&service.name).cloned().unwrap_or_default();
+                if let Some(routes) = &mut service.routes {
+                    *routes = left.routes.remove(&service.name).unwrap_or_default();
+                }
                 // This agent does not know the previous agent's connection lists or relay targets.
                 for state in service.slices.values_mut() {
                     *state = match *state {
@@ -129,6 +132,12 @@ impl State {
                 Request::Forward(forwards) => {
                     self.update_rules(|wanted| wanted.forwards = merge_forwards(forwards, &wanted.forwards));
                 }
+                // Routes are urgent during a handover, so do not spend a transaction on outdated ones.
+                Request::Routes(_) if matches!(queue.front(), Some(Request::Routes(_))) => {}
+                Request::Routes(routes) => self.set_routes(routes),
+                Request::PacketsToRelay { done } => drop(done.send(self.rules.packets_to_relay().ok())),
+                // The hosts are set together with the routes.
+                Request::AllowProbesFrom(_) if self.wanted.is_relay_mode() => {}
                 Request::AllowProbesFrom(hosts) => {
                     let from = self.wanted.clone();
                     // Keep the hosts that the previous agent knew about.
@@ -172,6 +181,7 @@ impl State {
     fn rebase(&mut self, mut wanted: DesiredState, sources: &Sources) -> bool {
         for service in &mut wanted.services {
             service.slices = inherited(&self.wanted.services, service, sources.get(&service.name));
+            inherit_routes(&self.wanted.services, service, sources.get(&service.name));
         }
         wanted.remote_connections = std::mem::take(&mut self.wanted.remote_connections);
         (wanted.token, wanted.just_moved) = (self.wanted.token, self.wanted.just_moved);
@@ -188,8 +198,22 @@ impl State {
         self.install_with(Rules::replace)
     }
 
-    fn change(&mut self, services: Vec<Service>, elsewhere: BTreeSet<(IpAddr, u16)>) -> bool {
+    fn set_routes(&mut self, Routes { hosts, mut services }: Routes) {
         let from = self.wanted.clone();
+        if let Some(probes) = &mut self.wanted.probes {
+            probes.hosts = hosts;
+        }
+        for service in &mut self.wanted.services {
+            service.routes = services.remove(&service.name).or(service.routes.take());
+        }
+        if self.wanted != from {
+            self.write(&from);
+        }
+    }
+
+    fn change(&mut self, mut services: Vec<Service>, elsewhere: BTreeSet<(IpAddr, u16)>) -> bool {
+        let from = self.wanted.clone();
+        services.iter_mut().for_each(|service| inherit_routes(&from.services, service, None));
         (self.wanted.services, self.wanted.remote_connections) = (services, elsewhere);
         self.wanted.just_moved =
             !self.wanted.moves_connections() && (from.just_moved || from.moves_connections());
@@ -464,6 +488,14 @@ fn merge_forwards(mut known: Vec<Forward>, wanted: &[Forward]) -> Vec<Forward> {
         None => wanted.clone(),
     };
     wanted.iter().map(one).collect()
+}
+
+/// Gives a service the routes that it had before or, if it is new, those of a service whose traffic it takes over.
+fn inherit_routes(before: &[Service], service: &mut Service, sources: Option<&BTreeSet<String>>) {
+    let mut names = [&service.name].into_iter().chain(sources.into_iter().flatten());
+    if let Some(former) = names.find_map(|name| before.iter().find(|s| s.name == *name)) {
+        service.routes.clone_from(&former.routes);
+    }
 }
 
 /// Returns a service's slice states after a configuration change. Mirrors `onemac_core::slice_states::inherit`.

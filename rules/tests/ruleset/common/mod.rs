@@ -312,7 +312,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
                 slices: 16,
                 services: vec![catch_all().owning([1, 6, 11])],
                 lease: None,
-                indexes: onemac_rules::Indexes { interface: 2, macvlan_on_bridge: Some(5) },
+                indexes: onemac_rules::Indexes { interface: 2, macvlan_on_bridge: Some(5), macvlan: 5 },
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),

@@ -1,0 +1,146 @@
+//! Relay mode: answers ARP requests and neighbour solicitations for the VIPs that this host receives, with its own MAC
+//! address.
+//!
+//! The replies are sent from threads at normal priority, so that a flood of requests cannot delay lease renewal. They stop
+//! when the lease expires, even if the event loop is stuck.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use nix::libc;
+use onemac_core::time::Time;
+use onemac_rules::MacAddr;
+use parking_lot::Mutex;
+
+use super::discovery::{announcement, parse_request, reply};
+use super::packet::PacketSocket;
+use super::packet_filter::{REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal, load};
+use crate::util::error::Result;
+use crate::util::{clock, runtime};
+
+/// Number of bytes read from each request.
+const LENGTH: usize = 128;
+/// How often an idle thread checks whether it is still needed.
+const IDLE: Duration = Duration::from_secs(1);
+/// Offset of the IPv6 hop limit, which is 255 unless a router has forwarded the packet (RFC 4861, 7.1.1).
+const HOP_LIMIT: usize = 21;
+
+/// What this host answers.
+#[derive(Clone, Debug, Default)]
+pub struct Answers {
+    pub vips: Vec<IpAddr>,
+    pub mac: [u8; 6],
+    /// The end of the lease.
+    pub until: Option<Time>,
+}
+
+/// Handle for the answering threads, which end when it is dropped.
+pub struct Responder {
+    answers: Arc<Mutex<Answers>>,
+    sockets: [Arc<PacketSocket>; 2],
+}
+
+impl Responder {
+    /// Starts listening on the interface with this index. Nothing is answered yet.
+    pub fn start(index: u32) -> Result<Self> {
+        let open = |ethertype| open(index, ethertype).map(Arc::new).map_err(cannot!("open a packet socket"));
+        let sockets = [open(libc::ETH_P_ARP)?, open(libc::ETH_P_IPV6)?];
+        let answers = Arc::default();
+        for socket in sockets.clone() {
+            let answers = Arc::downgrade(&answers);
+            runtime::thread("responder", move || serve(&socket, &answers))?;
+        }
+        Ok(Responder { answers, sockets })
+    }
+
+    /// Returns whether the responder is still listening on this interface.
+    pub fn is_bound_to(&self, index: u32) -> bool {
+        self.sockets.iter().all(|socket| socket.is_bound_to(index))
+    }
+
+    pub fn set(&self, answers: Answers) {
+        *self.answers.lock() = answers;
+    }
+
+    /// Sends gratuitous ARP and unsolicited neighbour advertisements. Errors are ignored, because the caller repeats them.
+    pub fn announce(&self) {
+        let answers = self.answers.lock().clone();
+        let mac = MacAddr(answers.mac);
+        for frame in answers.current(clock::now()).iter().filter_map(|vip| announcement(mac, *vip, mac)) {
+            let _ = self.sockets[0].send(&frame);
+        }
+    }
+}
+
+impl Answers {
+    fn current(&self, now: Time) -> &[IpAddr] {
+        if self.until.is_some_and(|until| now < until) { &self.vips } else { &[] }
+    }
+
+    fn reply_to(&self, now: Time, frame: &[u8]) -> Option<Vec<u8>> {
+        let (asker, vip) = parse_request(frame)?;
+        let (is_announcement, is_on_link) =
+            (asker.1 == vip, vip.is_ipv4() || frame.get(HOP_LIMIT) == Some(&255));
+        if is_announcement || !is_on_link || !self.current(now).contains(&vip) {
+            return None;
+        }
+        reply(MacAddr(self.mac), (vip, MacAddr(self.mac)), asker)
+    }
+}
+
+/// Opens a socket for requests. It also sees those of VLANs on top of the interface, which the filter rejects.
+fn open(index: u32, ethertype: libc::c_int) -> io::Result<PacketSocket> {
+    let on_this_network = [
+        load(4, (libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX) as u32),
+        jump_if_equal(index, 0, 2),
+        load(4, (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32),
+        jump_if_equal(libc::PACKET_OTHERHOST.into(), 0, 1),
+        capture(0),
+    ];
+    let requests = arp_or_icmpv6(Some(REQUEST), SOLICITATION, LENGTH as u32);
+    let program: Vec<_> = on_this_network.into_iter().chain(requests).collect();
+    PacketSocket::open_with_filter(index, ethertype as u16, &program)
+}
+
+fn serve(socket: &PacketSocket, answers: &Weak<Mutex<Answers>>) {
+    let _ = onemac_checks::drop_realtime_priority();
+    let mut buffer = [0; LENGTH];
+    loop {
+        let received = socket.receive(&mut buffer, IDLE);
+        // Copy the state, so that the event loop does not wait for this thread while it builds the reply.
+        let Some(answers) = answers.upgrade().map(|answers| answers.lock().clone()) else { return };
+        match received {
+            Ok(Some(length)) => {
+                let frame = answers.reply_to(clock::now(), &buffer[..length.min(LENGTH)]);
+                let _ = frame.map(|frame| socket.send(&frame));
+            }
+            Ok(None) => {}
+            Err(_) => std::thread::sleep(IDLE),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::discovery::{parse_reply, request};
+    use super::*;
+
+    #[test]
+    fn answers_only_its_vips_and_only_during_the_lease() {
+        let (own, asker) = (MacAddr([2, 0, 0, 0, 0, 1]), MacAddr([2, 0, 0, 0, 0, 7]));
+        for addresses in
+            [["192.0.2.7", "192.0.2.53", "192.0.2.54"], ["2001:db8::7", "2001:db8::53", "2001:db8::54"]]
+        {
+            let [client, vip, other] = addresses.map(|address| address.parse::<IpAddr>().unwrap());
+            let answers = Answers { vips: vec![vip], mac: own.0, until: Some(Time::from_millis(800)) };
+            let ask = |ms, from, about| {
+                let frame = request((asker, from), about, None).unwrap();
+                parse_reply(&answers.reply_to(Time::from_millis(ms), &frame)?)
+            };
+            assert_eq!(ask(799, client, vip), Some((vip, own)));
+            assert_eq!([ask(800, client, vip), ask(0, client, other), ask(0, vip, vip)], [None; 3]);
+        }
+    }
+}
