@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use crate::keywords::{Affinity, AllFailed, Engine, Flag, Method, Mode, Xdp};
+use crate::keywords::{Affinity, AllFailed, Engine, Flag, Link, Method, Mode, Xdp};
 use crate::model::{
     Backends, CheckKind, ClusterConfig, Gateway, Server, ServerAddress, Service, counts_connections,
 };
@@ -16,6 +16,18 @@ use crate::tree::{Node, Value};
 pub(crate) type Row = (fn(&ClusterConfig) -> Vec<String>, &'static str);
 
 const TABLE: &[Row] = &[
+    (
+        |d| relay_if(d, d.router),
+        "`relay` does not support `router: true`, because it only relays packets that are addressed to a VIP; use another link mode",
+    ),
+    (
+        |d| relay_if(d, d.services.iter().any(|service| service.backends.is_some())),
+        "`relay` does not support `backends`, because it does not relay the real servers' replies or forwarded connections; use another link mode",
+    ),
+    (
+        |d| relay_if(d, d.xdp != Xdp::Off),
+        "`relay` cannot be combined with `xdp`, which would drop the packets that must be relayed; remove `xdp`",
+    ),
     (
         |d| {
             let affinity = d.service("default").map_or(d.affinity, |service| service.affinity);
@@ -348,6 +360,10 @@ fn duplicate_servers(config: &ClusterConfig) -> Vec<String> {
 
 fn is_default(service: &Service) -> bool {
     service.ports.is_empty()
+}
+
+fn relay_if(config: &ClusterConfig, conflicts: bool) -> Vec<String> {
+    if config.link == Link::Relay && conflicts { vec!["link".into()] } else { Vec::new() }
 }
 
 fn services(config: &ClusterConfig, key: &str, uses: fn(&Service) -> bool) -> Vec<String> {

@@ -41,6 +41,8 @@ keywords! {
         /// A multicast cluster MAC whose group is joined with IGMP, so snooping switches deliver frames only to cluster
         /// hosts.
         Igmp = "igmp",
+        /// No flooding. One host receives each VIP's traffic on its own MAC address and relays it to the others.
+        Relay = "relay",
     }
 
     /// Part of the client's address that determines the slice.

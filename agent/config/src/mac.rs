@@ -56,7 +56,7 @@ impl MacAddr {
             }
         };
         Some(Self(match link {
-            Link::Unicast => [0x02, 0xbf, a, b, c, d],
+            Link::Unicast | Link::Relay => [0x02, 0xbf, a, b, c, d],
             Link::Multicast => [0x03, 0xbf, a, b, c, d],
             Link::Igmp => [0x01, 0x00, 0x5e, 0x7f, c, d],
         }))

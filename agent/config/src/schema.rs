@@ -60,7 +60,7 @@ pub(crate) static TOP: Section = Section {
         required("secret_file", "the path of the cluster's secret file (created by `onemac keygen`)"),
         required("vips", "a list of 1 to 64 IP addresses"),
         optional("mac", "`auto` or a MAC address such as `02:bf:c0:00:02:35`"),
-        optional("link", "`unicast`, `multicast` or `igmp`"),
+        optional("link", "`unicast`, `multicast`, `igmp` or `relay`"),
         optional("slices", "a power of two from 16 to 4096"),
         optional("affinity", "`client`, `network` or `client-port`"),
         optional("partition", "`serve` or `majority`"),

@@ -386,7 +386,7 @@ fn services(vips: Vec<IpAddr>) -> BoxedStrategy<Vec<Service>> {
 fn mac(link: Link) -> impl Strategy<Value = MacAddr> {
     any::<[u8; 6]>().prop_map(move |mut octets| {
         match link {
-            Link::Unicast => octets[0] = octets[0] & 0xfe | 2,
+            Link::Unicast | Link::Relay => octets[0] = octets[0] & 0xfe | 2,
             Link::Multicast => octets[0] = octets[0] & 0x7f & !0x30 | 3,
             Link::Igmp => octets[..4].copy_from_slice(&[1, 0, 0x5e, 0x7f]),
         }
@@ -481,6 +481,7 @@ proptest! {
         while let Some((key, _)) = config.contradictions().into_iter().next() {
             let service = key.strip_prefix("services[").and_then(|key| key.split_once(']'));
             match (&*key, service) {
+                ("link", _) => config.link = Link::Unicast,
                 (_, Some((place, _))) => drop(config.services.remove(place.parse().unwrap())),
                 ("sync", _) => config.sync = None,
                 ("ipvs_timeouts", _) => config.ipvs_timeouts = None,

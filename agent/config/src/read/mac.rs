@@ -46,7 +46,7 @@ pub(super) fn read(
 fn unfit(mac: MacAddr, link: Link) -> Option<&'static str> {
     let octets = mac.octets();
     match link {
-        Link::Unicast => (mac.is_multicast() || !mac.is_local())
+        Link::Unicast | Link::Relay => (mac.is_multicast() || !mac.is_local())
             .then_some("a locally administered unicast address (second hex digit 2, 6, a or e)"),
         // Universally administered multicast ranges include addresses that switches consume (01:80:c2:…) or handle with
         // IGMP snooping (01:00:5e:…). 33:33 is reserved for IPv6, and broadcast reaches every machine.
