@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_config::ClusterConfig;
+use onemac_config::{ClusterConfig, Link};
 use onemac_core::delivery::{Arrival, Delivery, IpVersion};
 use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
@@ -203,15 +203,16 @@ impl Probes {
                 v6: to.is_ipv6(),
                 number: Some(self.rounds),
             };
-            let macs = (path.mac, context.config.mac.octets());
-            let frame = probe::frame(macs, from, *to, *port, &probe.sign(&context.secrets.keys()));
-            // Ignore errors. If the queue is full or the interface is down, the other hosts should see this probe as
-            // lost.
-            let _ = frame.map(|mut frame| {
-                // Pad the frame. The receiver discards everything after the IP packet.
-                frame.resize(frame.len().max(size), 0);
-                wire.send(&frame)
-            });
+            let payload = probe.sign(&context.secrets.keys());
+            for mac in destinations(&context.config, node) {
+                // Ignore errors. If the queue is full or the interface is down, the other hosts should see this probe as
+                // lost.
+                let _ = probe::frame((path.mac, mac), from, *to, *port, &payload).map(|mut frame| {
+                    // Pad the frame. The receiver discards everything after the IP packet.
+                    frame.resize(frame.len().max(size), 0);
+                    wire.send(&frame)
+                });
+            }
         }
     }
 
@@ -273,6 +274,15 @@ impl Probes {
             self.pending_read = Some((now, netfilter.probe_counters(trace)));
         }
     }
+}
+
+/// Returns the MAC addresses to which probes are sent, which are those that client packets are sent to.
+fn destinations(config: &ClusterConfig, node: &Node) -> Vec<[u8; 6]> {
+    if config.link != Link::Relay {
+        return vec![config.mac.octets()];
+    }
+    let alive = config.hosts.iter().filter(|host| node.is_peer_alive(&host.name));
+    alive.filter_map(|host| node.peer_mac(&host.name)).collect()
 }
 
 /// Returns where the probes of an IP version are being lost, or `None` if the last one arrived before tracing started.

@@ -65,7 +65,8 @@ impl Probes {
             let what =
                 "no host receives the probes sent to the cluster MAC, so clients may be unable to reach the VIP";
             let advice = "enable unknown-unicast flooding on the switch, or with `link: multicast` or `igmp`, forward the \
-                 multicast group to the hosts' ports (see docs/switches.md); each host also needs its own address of the \
+                 multicast group to the hosts' ports (see docs/switches.md); if the network cannot flood, use \
+                 `link: relay`, which only needs the hosts to reach each other directly; each host also needs its own address of the \
                  VIP's IP version on the VIP interface";
             Problem::new(what, advice).kind("unreached").urgent_if(true)
         });

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
+use onemac_config::Link;
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::node::{Input, LARGE_CLUSTER};
 use onemac_core::probe_results::{Fault, ForeignHost, ProbeResults};
@@ -65,6 +66,13 @@ pub(super) struct ProbeContext<'a> {
     pub(super) path: &'a PathState,
     pub(super) own: &'a LocalAddresses,
     pub(super) seen: &'a ProbeHistory,
+}
+
+impl ProbeContext<'_> {
+    /// Whether a single host answers for each VIP. The others must then send no proofs and no proxy replies.
+    fn is_relay_mode(&self) -> bool {
+        self.context.config.link == Link::Relay
+    }
 }
 
 /// Probe state for one VIP.
@@ -214,7 +222,8 @@ impl ResolutionProbes {
         let others = || config.hosts.iter().filter(|host| host.name != here.context.host.name);
         let host = others().find(|host| here.agent.peer_mac(&host.name) == Some(from));
         let all_known = || others().all(|host| here.agent.peer_mac(&host.name).is_some());
-        let is_cluster_mac = mac.0 == config.mac.octets();
+        // In relay mode, hosts advertise the address that they send from.
+        let is_cluster_mac = mac.0 == if here.is_relay_mode() { from } else { config.mac.octets() };
         let machine = if is_cluster_mac { from } else { mac.0 };
         // A machine that advertises a different MAC address takes some of the clients, and is reported. One that
         // advertises the cluster MAC would cause duplicate replies to all clients.
@@ -275,7 +284,7 @@ impl ResolutionProbes {
     /// Sends the unsolicited replies (proofs) that are due.
     fn send_proofs(&mut self, here: &ProbeContext<'_>, wire: &ReplySockets) {
         let config = &here.context.config;
-        if !here.agent.state().is_serving() || config.hosts.len() < 2 {
+        if !here.agent.state().is_serving() || config.hosts.len() < 2 || here.is_relay_mode() {
             return;
         }
         for (is_second, version) in versions(&config.vips).into_iter().enumerate() {
@@ -305,6 +314,7 @@ impl ResolutionProbes {
         let proving: Vec<&str> = serving
             .iter()
             .copied()
+            .filter(|_| !here.is_relay_mode())
             .filter(|host| {
                 *host != here.context.host.name && here.agent.protocol_version(host) >= MIN_PROOF_PROTOCOL
             })
@@ -391,5 +401,7 @@ fn request_source(here: &ProbeContext<'_>, version: IpVersion) -> Option<(IpAddr
         |asker| owner(here, asker).filter(|owner| *owner != here.context.host.name).map(str::to_owned);
     let askers = own.into_iter().chain(none);
     let answered = askers.clone().find_map(|asker| Some((asker, Some(owner(asker)?))));
-    answered.filter(|_| here.agent.is_settled()).or_else(|| askers.clone().next().map(|asker| (asker, None)))
+    answered
+        .filter(|_| here.agent.is_settled() && !here.is_relay_mode())
+        .or_else(|| askers.clone().next().map(|asker| (asker, None)))
 }

@@ -1,0 +1,94 @@
+use super::*;
+
+fn config(more: &str) -> ClusterConfig {
+    let host = |n| format!("{{ name: h{n}, gossip: '192.0.2.{n}:7946', interface: eth0 }}");
+    let hosts = [1, 2, 3].map(host).join(", ");
+    let text = format!(
+        "cluster: a\nsecret_file: s\nlink: relay\nvips: [192.0.2.53, 192.0.2.54]\nhosts: [{hosts}]\n{more}"
+    );
+    onemac_config::parse("a.yaml", &text).unwrap()
+}
+
+fn slices(service: &str, slices: &[u32]) -> Claims {
+    [(service.into(), slices.iter().copied().collect())].into()
+}
+
+/// Returns three serving hosts as h1 sees them. Host `n` owns slice `n`.
+fn members() -> Members {
+    let member = |n: u8| Member {
+        mac: (n > 1).then_some([n; 6]),
+        state: HostState::Serving,
+        claims: slices("default", &[n.into()]),
+        ..Member::default()
+    };
+    Members((1..=3).map(|n| (format!("h{n}"), member(n))).collect())
+}
+
+fn with(host: &str, change: impl FnOnce(&mut Member)) -> Members {
+    let mut members = members();
+    change(members.0.get_mut(host).unwrap());
+    members
+}
+
+fn receivers(members: &Members, more: &str) -> Vec<String> {
+    members.receivers(&config(more)).into_values().collect()
+}
+
+#[test]
+fn vips_are_spread_and_a_failure_moves_only_its_own() {
+    let mut members = members();
+    assert_eq!(receivers(&members, ""), ["h1", "h2"]);
+    members.0.remove("h2");
+    assert_eq!(receivers(&members, ""), ["h1", "h3"]);
+}
+
+#[test]
+fn joining_drained_and_unreachable_hosts_do_not_receive() {
+    let changes: [fn(&mut Member); 4] = [
+        |h| h.state = HostState::Joining,
+        |h| h.state = HostState::Draining,
+        |h| h.claims.clear(),
+        |h| h.no_delivery = true,
+    ];
+    for change in changes {
+        assert_eq!(receivers(&with("h1", change), ""), ["h2", "h2"]);
+    }
+}
+
+#[test]
+fn last_host_receives_until_it_has_left() {
+    let mut members = with("h1", |h| h.state = HostState::Leaving);
+    members.0.retain(|name, _| name == "h1");
+    assert_eq!(receivers(&members, ""), ["h1", "h1"]);
+}
+
+#[test]
+fn active_host_of_single_service_receives_its_vip() {
+    let service =
+        "services: [{ name: db, ports: [5432], vips: [192.0.2.53], mode: single, hosts: [h3, h1] }]";
+    assert_eq!(receivers(&with("h3", |h| h.claims.extend(slices("db", &[0]))), service), ["h3", "h2"]);
+}
+
+#[test]
+fn route_follows_a_handover() {
+    let hands_to = |to: &str| {
+        let members = with("h2", |h| {
+            h.moving = std::mem::take(&mut h.claims);
+            h.relayed.insert(to.into(), h.moving.clone());
+        });
+        members.routes("default", None).remove(&2).unwrap()
+    };
+    assert_eq!(members().routes("default", None)[&2], Route { owner: Some([2; 6]), holders: vec![[2; 6]] });
+    assert_eq!(hands_to("h3"), Route { owner: Some([3; 6]), holders: vec![[2; 6]] });
+    assert_eq!(hands_to("h1").owner, Some([2; 6]), "the local host is not its own next hop");
+}
+
+#[test]
+fn announcements_repeat_and_end() {
+    let mut announcer = Announcer::default();
+    assert!(!announcer.poll(Time::from_millis(0)));
+    announcer.restart(Time::from_millis(0));
+    let sent: Vec<u64> =
+        (0..20_000).step_by(100).filter(|ms| announcer.poll(Time::from_millis(*ms))).collect();
+    assert_eq!(sent, ANNOUNCE_AFTER_MS);
+}
