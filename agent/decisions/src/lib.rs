@@ -21,3 +21,4 @@ pub mod reachability;
 pub mod refusal;
 pub mod unhealthy;
 pub mod roles;
+pub mod relay;

@@ -115,6 +115,7 @@ pub fn kernel_services(config: &ClusterConfig) -> Vec<onemac_rules::Service> {
             sessions: follow.sessions.contains(&name),
             cut: written.is_some_and(|s| s.cut_connections),
             affinity: affinity(config, &name),
+            routes: (config.link == onemac_config::Link::Relay).then(Default::default),
             ..onemac_rules::Service::catch_all(&name, tracked)
         }
     };

@@ -105,6 +105,9 @@ pub struct Status {
     pub counters: Counters,
     pub mac: String,
     pub vips: Vec<IpAddr>,
+    /// With `link: relay`, the host that receives each VIP's traffic.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub receivers: Option<BTreeMap<IpAddr, String>>,
     /// IDs of the secrets that this host accepts. It uses the first one with every host that accepts it.
     #[serde(default)]
     pub secrets: Vec<String>,

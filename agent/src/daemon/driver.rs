@@ -28,6 +28,7 @@ use super::housekeeping::Housekeeping;
 use super::link_watch::LinkWatch;
 use super::probes::Probes;
 use super::real_servers::RealServers;
+use super::relay::Relay;
 use super::run_files::RunFiles;
 use super::signals::{TerminationSignal, TerminationTracker};
 use super::transports::Transports;
@@ -67,6 +68,7 @@ pub struct Driver {
     pub connections: Connections,
     pub files: RunFiles,
     pub requests: Requests,
+    pub relay: Relay,
     pub housekeeping: Housekeeping,
 }
 
@@ -168,7 +170,9 @@ impl Driver {
             Notice::Path(path) => self.handle_path_change(path),
             Notice::Request(question) => self.handle_request(question).await,
             Notice::Hangup => self.reload_and_log(),
-            Notice::Terminate => match ends.record(clock::now(), self.agent.state() == HostState::Leaving) {
+            Notice::Terminate => match ends
+                .record(clock::now(), matches!(self.agent.state(), HostState::Leaving | HostState::Left))
+            {
                 TerminationSignal::First => self.leave(),
                 TerminationSignal::Duplicate => {}
                 TerminationSignal::Second => {

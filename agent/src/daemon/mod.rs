@@ -15,6 +15,7 @@ mod local_checks;
 mod probes;
 mod protocol;
 mod real_servers;
+mod relay;
 mod restart;
 mod roles;
 pub mod run_files;
@@ -285,6 +286,7 @@ async fn serve(
         files,
         requests: Requests::default(),
         housekeeping: Housekeeping::new(clock::now(), &context, continued)?,
+        relay: relay::Relay::default(),
         context,
     };
     driver.update_network_info();

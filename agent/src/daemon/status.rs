@@ -50,6 +50,7 @@ pub struct Snapshot<'a> {
     pub path: &'a PathState,
     /// State of the XDP program, which drops packets before they reach the rules.
     pub xdp: xdp::XdpStatus,
+    pub receivers: &'a BTreeMap<IpAddr, String>,
 }
 
 /// Returns the hosts that claim a slice.
@@ -126,6 +127,7 @@ impl Snapshot<'_> {
             counters: self.counters(),
             mac: context.config.mac.to_string(),
             vips: context.config.vips.clone(),
+            receivers: (context.config.link == onemac_config::Link::Relay).then(|| self.receivers.clone()),
             secrets: names(&context.secrets.ids()),
             process: context.process_info(),
             protocol,

@@ -103,9 +103,14 @@ fn truncate_to_screen(lines: Vec<String>, Screen { width, height }: Screen) -> V
 }
 
 fn heading(s: &Status) -> Vec<String> {
-    let vips: Vec<String> = s.vips.iter().map(ToString::to_string).collect();
+    let vip = |vip| match s.receivers.as_ref().and_then(|receivers| receivers.get(vip)) {
+        Some(host) => format!("{vip} via {host}"),
+        None => vip.to_string(),
+    };
+    let vips: Vec<String> = s.vips.iter().map(vip).collect();
+    let link = if s.receivers.is_some() { "link relay".into() } else { format!("MAC {}", s.mac) };
     vec![
-        format!("cluster {}  VIP {}  MAC {}", s.cluster, join_abbreviated(&vips), s.mac),
+        format!("cluster {}  VIP {}  {link}", s.cluster, join_abbreviated(&vips)),
         format!("host    {}  {}  {}  lease {} ms", s.host, s.state, membership(s), s.lease_ms),
     ]
 }

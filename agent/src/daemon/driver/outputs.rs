@@ -18,6 +18,7 @@ impl Driver {
         let now = self.now();
         self.probes.check_reachability(now, &self.context, &mut self.agent, &self.path, &self.kernel);
         self.process_outputs().await;
+        self.relay.tick(clock::now(), &self.context, &self.agent, &self.path, &self.kernel);
         self.connections.scanner.schedule_if_needed(&self.agent);
         self.run_housekeeping();
         self.transports.publish_if_stable(clock::now()).await;
@@ -95,7 +96,11 @@ impl Driver {
         self.transports.frame_watch.wake_if_silent(now);
         if self.housekeeping.systemd.due().is_some_and(|due| now >= due) {
             let line = self.snapshot().status_line();
-            self.housekeeping.systemd.notify(now, line, state == HostState::Leaving);
+            self.housekeeping.systemd.notify(
+                now,
+                line,
+                state == HostState::Leaving || self.relay.is_lingering(now),
+            );
         }
         if self.housekeeping.tick(now, &self.context, &self.kernel, state == HostState::Serving) {
             self.transports.update_rejection_counts(now, &mut self.agent.frames);
@@ -105,7 +110,8 @@ impl Driver {
 
     /// Returns whether the agent has left the cluster, or must exit before systemd kills it.
     pub(super) fn should_exit(&self) -> bool {
-        let state = self.agent.state();
+        let state =
+            if self.relay.is_lingering(clock::now()) { HostState::Leaving } else { self.agent.state() };
         let is_late =
             state == HostState::Leaving && self.housekeeping.systemd.is_stop_timeout_imminent(clock::now());
         if is_late {

@@ -172,6 +172,7 @@ impl Driver {
             probes,
             path,
             xdp,
+            receivers: &self.relay.receivers,
         }
     }
 }

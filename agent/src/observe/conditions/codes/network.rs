@@ -6,7 +6,7 @@ codes! {
         "The link is down, so this host has stopped serving and the other hosts take over its clients."
         "Check the cable, the switch port and the bond. The host rejoins automatically when the link is back.";
 
-    DATA_PATH_DOWN "data-path-down" ["path"]
+    DATA_PATH_DOWN "data-path-down" ["path", "responder"]
         "This host's interfaces or rules are not in place"
         "The agent could not set up or restore the interfaces, addresses and rules that VIP traffic needs. This host \
          releases its slices and retries every second."
