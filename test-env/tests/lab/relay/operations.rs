@@ -1,0 +1,89 @@
+//! Planned operations lose no query and break no connection.
+
+use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
+use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::moves::Operation::{Drain, Join, Leave, Restart, Resume, Upgrade};
+use onemac_test_env::moves::{Kind, Operator, Script};
+use onemac_test_env::tcp::Load;
+use onemac_test_env::tcp::trial::{self, Traffic};
+use onemac_test_env::{Lab, addr};
+
+use super::{EVERY, PATIENCE, plan, prober, receiver};
+
+const PLANNED: [Kind; 7] =
+    [Kind::Drain, Kind::Resume, Kind::Leave, Kind::Join, Kind::Reload, Kind::Restart, Kind::Upgrade];
+
+fn keep_connections(hosts: u8) -> Result<()> {
+    let traffic = Traffic { load: Load::with_connections(100), newcomers: 50, seed: 1 };
+    let script = Script::random(1, hosts.into(), PLANNED.len(), &PLANNED);
+    let report = trial::run_operations(&plan(hosts), &script, traffic, |row| {
+        eprintln!("{row}");
+        row.ensure_no_disruption()
+    })?;
+    ensure!(report.lost() == 0 && report.alive == 0 && report.sent == report.answered, "{report}");
+    Ok(())
+}
+
+fn lose_no_query(hosts: u8) -> Result<()> {
+    let lab = Lab::build(&plan(hosts))?;
+    let mut operator = Operator::prepare(&lab, 2)?;
+    lab.start_nameservers()?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    lab.wait_until("all clients are served", PATIENCE, || Ok(prober(&lab).udp()?.lost() == 0))?;
+    let watch = prober(&lab).watch(EVERY)?;
+    // h1 receives the IPv4 traffic, and h2 the IPv6 traffic.
+    for operation in [Drain(1), Resume(1), Restart(1), Upgrade(2), Leave(2), Join(2)] {
+        operator.perform(operation, None)?;
+    }
+    let log = watch.stop()?;
+    eprintln!("{} of {} queries lost", log.lost(), log.queries());
+    log.ensure_answered_once("during planned operations")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn two_hosts_keep_connections() -> Result<()> {
+    retry_on_disturbance(|| keep_connections(2))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn four_hosts_keep_connections() -> Result<()> {
+    retry_on_disturbance(|| keep_connections(4))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn two_hosts_lose_no_query() -> Result<()> {
+    retry_on_disturbance(|| lose_no_query(2))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn four_hosts_lose_no_query() -> Result<()> {
+    retry_on_disturbance(|| lose_no_query(4))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn stopping_host_relays_until_the_router_has_moved() -> Result<()> {
+    let lab = Lab::start(&plan(2))?;
+    let (stopping, other) = (lab.host(1), lab.host(2));
+    let pin = |mac: String| {
+        lab.router().ip(&format!("neigh replace {} lladdr {mac} dev eth0 nud permanent", addr::VIP4))
+    };
+    pin(stopping.mac())?;
+    let watch = prober(&lab).watch(EVERY)?;
+    stopping.signal_agent(Signal::SIGTERM)?;
+    lab.wait_until("h1 has left", PATIENCE, || Ok(stopping.agent_status()?["state"] == "left"))?;
+    ensure!(receiver(other, addr::VIP4.into())? == "h2");
+    // Without traffic, the agent would exit after one second.
+    std::thread::sleep(EVERY * 20);
+    lab.wait_served("through the host that has left", &["h2"])?;
+    ensure!(stopping.agent_is_running(), "{}", stopping.agent_log(20));
+    pin(other.mac())?;
+    ensure!(stopping.wait_agent_exit(PATIENCE)?.success());
+    watch.stop()?.ensure_no_duplicates("during the stop")
+}
