@@ -152,6 +152,9 @@ impl Lab {
         }
         add_static_neighbours(&hosts)?;
         let switch = Switch::new(bystanders.switch.clone());
+        if plan.config.more.contains("link: relay") {
+            switch.make_strict(&hosts)?;
+        }
         Ok(Self { hosts, bystanders, switch, config: plan.config.clone(), prefix, dir, janitor })
     }
 

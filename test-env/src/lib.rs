@@ -52,6 +52,7 @@ mod slow_link;
 mod snapshot;
 mod snooping;
 pub mod soak;
+mod strict_switch;
 pub mod tcp;
 mod terminal;
 mod topology;

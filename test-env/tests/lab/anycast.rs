@@ -24,7 +24,7 @@ fn block(file: &str) -> Result<&'static str> {
     block.with_context(|| format!("docs/how-to/nameservers.md has no block for {file}"))
 }
 
-fn bird(machine: &Netns, dir: &std::path::Path, configuration: &str) -> Result<Process> {
+pub fn bird(machine: &Netns, dir: &std::path::Path, configuration: &str) -> Result<Process> {
     fs::create_dir_all(dir)?;
     let (file, socket) = (dir.join("bird.conf"), dir.join("bird.ctl"));
     fs::write(&file, configuration)?;

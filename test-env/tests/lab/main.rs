@@ -47,6 +47,7 @@ mod progress;
 mod realserver;
 mod reception;
 mod refusals;
+mod relay;
 mod released;
 mod roles;
 mod router;
