@@ -19,6 +19,6 @@ pub mod message;
 pub mod operator;
 pub mod reachability;
 pub mod refusal;
-pub mod unhealthy;
-pub mod roles;
 pub mod relay;
+pub mod roles;
+pub mod unhealthy;
