@@ -99,7 +99,7 @@ struct {
     u64 *value;
 } dropped SECTION(".maps");
 
-// The kernel's jhash over whole words (include/linux/jhash.h), as agent/core/src/jhash.rs has it for any bytes.
+// The kernel's jhash over whole words (include/linux/jhash.h), as rules/src/jhash.rs has it for any bytes.
 INLINE u32 rol(u32 word, int by) { return (word << by) | (word >> (32 - by)); }
 
 INLINE u32 jhash(const u32 *key, int words, u32 seed) {
