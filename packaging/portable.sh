@@ -24,6 +24,8 @@ fetch_bundled() {
     for file in "$directory"/debs/*.deb; do dpkg-deb --extract "$file" "$directory/root"; done
     # With the original timestamps, the crates that wrap these libraries are not compiled again in every run.
     cp -p "$directory"/root/usr/lib/*/lib{nftnl,ssl,crypto}.a "$directory/lib/"
+    # nftnl-sys always asks for the shared library, so this linker script redirects it.
+    echo "INPUT($directory/lib/libnftnl.a)" >"$directory/lib/libnftnl.so"
     cp -p "$directory"/root/usr/lib/*/libmnl.so.0 "$directory/lib/libmnl.so"
     cp -rp "$directory"/root/usr/include/{,*/}openssl "$directory/include/"
 }
@@ -48,6 +50,7 @@ build_portable() (
 # Fails if the binary needs any library besides glibc and libmnl, or a newer glibc.
 check_portable() {
     local libraries newest
+    readelf --file-header "$1" >/dev/null || return
     libraries=$(readelf --dynamic "$1" | sed -n 's/.*(NEEDED).*\[\(.*\)\]/\1/p' |
         grep -vE '^(lib(c|m|dl|pthread|rt|util|mnl)|ld-linux[^.]*)\.so' | xargs) || true
     newest=$(readelf --version-info "$1" | grep -oP 'GLIBC_\K[0-9.]+' | sort -V | tail -n 1)
