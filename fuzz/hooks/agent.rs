@@ -8,12 +8,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use onemac_core::node::{Node, Start};
+use onemac_core::node::{Node, StartParams};
 use onemac_core::time::Time;
 use onemac_decisions::exchange::Via;
 use onemac_decisions::frames::Frames;
 
-use self::conversation::{Host, conversation, configs, secrets};
+use self::conversation::{Host, configs, conversation, secrets};
 use crate::gossip::auth::{Authenticator, Kind};
 use crate::gossip::peer_message::PeerMessage;
 use crate::gossip::probe::Probe;
@@ -29,7 +29,11 @@ pub fn datagram(data: &[u8]) {
     let keys = secrets().keys();
     let [a, b] = [1, 2].map(|n| SocketAddr::from(([192, 0, 2, n], 7946)));
     let mut receiver = Authenticator::new(keys.clone(), b, 2);
-    let _ = (receiver.verify(a, data), receiver.sign_greeting(a, data), Probe::verify(data, &keys));
+    let _ = (
+        receiver.receive(Time::from_millis(1000), a, data),
+        receiver.sign_greeting(a, data),
+        Probe::verify(data, &keys),
+    );
 
     // A fuzzer cannot guess a MAC, so the input is signed to get past that check.
     let mut sender = Authenticator::new(keys, a, 1);
@@ -67,14 +71,14 @@ pub fn checkpoint(data: &[u8]) {
         vec![serde_json::to_vec(&host.agent.checkpoint()).expect("checkpoints can be serialised")]
     });
     let Ok(checkpoint) = serde_json::from_slice(data) else { return };
-    let start = Start {
+    let start = StartParams {
         incarnation: 5000,
         lease_until: Some(Time::from_millis(4500)),
         checkpoint: Some(checkpoint),
-        ..configs("a").start()
+        ..configs("a").start_params()
     };
     let now = Time::from_millis(4000);
-    let mut host = Host::with(Node::start(start, now), "a", 1, now);
+    let mut host = Host::from_node(Node::start(start, now), "a", 1, now);
     (0..30).for_each(|_| drop(host.wait(TICK)));
 }
 

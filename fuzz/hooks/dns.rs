@@ -2,17 +2,17 @@
 
 use onemac_config::{Rcode, RecordType};
 
-use super::{Question, Wanted};
+use super::{DnsQuery, Expected};
 
 /// Evaluates `data` as the reply to a query.
 pub fn reply(data: &[u8]) {
     let Some(id) = data.first_chunk() else { return };
     for record in [RecordType::A, RecordType::Txt] {
-        let mut question = Question::new("example.org", record).expect("the name is valid");
+        let mut query = DnsQuery::new("example.org", record).expect("the name is valid");
         // The query's ID is random, so a fuzzer would almost never match it.
-        question.id = u16::from_be_bytes(*id);
-        if let Some(reply) = question.answered_by(data) {
-            let _ = question.judge(&reply, Wanted { rcode: Rcode::NoError, answer: Some("served") });
+        query.id = u16::from_be_bytes(*id);
+        if let Some(reply) = query.parse_response(data) {
+            let _ = query.validate(&reply, Expected { rcode: Rcode::NoError, answer: Some("served") });
         }
     }
 }
