@@ -20,3 +20,7 @@ mod malformed_input;
 mod observe;
 mod realserver;
 mod storage;
+
+#[cfg(fuzzing)]
+#[path = "../../fuzz/hooks/agent.rs"]
+pub mod fuzz;

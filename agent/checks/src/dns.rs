@@ -250,6 +250,10 @@ fn rcode_name(code: ResponseCode) -> Cow<'static, str> {
     known.as_str().into()
 }
 
+#[cfg(fuzzing)]
+#[path = "../../../fuzz/hooks/dns.rs"]
+pub(crate) mod fuzz;
+
 #[cfg(test)]
 mod tests {
     use hickory_proto::op::OpCode;

@@ -31,3 +31,6 @@ pub use exec::{Hook, run_role_hook};
 pub use failure::Failure;
 pub use own_address::{LOCAL_CHECK_GID, LOCAL_SOCKET_PRIORITY};
 pub use runner::{Job, Outcome, Runner, drop_realtime_priority};
+
+#[cfg(fuzzing)]
+pub use dns::fuzz::reply as fuzz_dns;

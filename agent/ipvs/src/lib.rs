@@ -14,3 +14,7 @@ pub mod table;
 
 pub use difference::{Change, ForeignServices, difference};
 pub use socket::{Error, Ipvs};
+
+#[cfg(fuzzing)]
+#[path = "../../../fuzz/hooks/ipvs.rs"]
+pub mod fuzz;

@@ -444,3 +444,7 @@ mod tests {
         });
     }
 }
+
+#[cfg(fuzzing)]
+#[path = "../../../fuzz/hooks/conntrack.rs"]
+pub(super) mod fuzz;

@@ -326,3 +326,6 @@ fn read_tables(socket: &mut Socket, ruleset: &Ruleset) -> Result<Vec<Option<read
 fn interface_index(device: &str) -> Result<u32, Error> {
     if_nametoindex(device).map_err(|_| Error::NoInterface { device: device.into() })
 }
+
+#[cfg(fuzzing)]
+pub use conntrack::fuzz::entry as fuzz_conntrack;
