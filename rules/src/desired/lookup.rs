@@ -87,6 +87,7 @@ impl Plan<'_> {
                 ],
             ));
         }
+        rules.extend(self.subnet_arp_replies());
         if !self.vips4.is_empty() {
             rules.push(rule(
                 "One host answers an ARP request for a VIP, whether it is broadcast or sent to the cluster \

@@ -34,6 +34,7 @@ mod server_replies;
 mod service;
 mod sets;
 mod slice_state;
+mod subnet_arp;
 mod tracking;
 mod untranslated;
 
@@ -132,7 +133,7 @@ pub struct DesiredState {
     pub cluster_mac: MacAddr,
     /// The VIPs. Order and duplicates do not matter.
     pub vips: Vec<IpAddr>,
-    /// Prefix lengths of the VIPs whose subnets get a route through the service interface. The rules do not depend on them.
+    /// Prefix lengths of the VIPs whose subnets get a route through the service interface.
     pub prefixes: BTreeMap<IpAddr, u8>,
     /// Whether clients use the VIPs as their router. If so, packets for other destinations are also assigned to a slice
     /// by client.

@@ -175,7 +175,7 @@ impl Plan<'_> {
                     Hook { place: HookPoint::ArpOutput, priority: 0 },
                     "the shared addresses have one MAC",
                     "Every ARP packet that the kernel sends, on all interfaces.",
-                    said,
+                    [self.subnet_arp_requests(), said].concat(),
                 ),
             ],
         })

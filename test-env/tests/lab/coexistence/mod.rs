@@ -5,6 +5,7 @@ mod bridge;
 mod flush;
 mod health_checks;
 mod mixed_host;
+mod public_address;
 mod routing;
 mod software;
 mod support;
