@@ -106,6 +106,8 @@ impl Probes {
         }
         let can_probe =
             |target: &IpAddr| path.carrier && self.own.address(version_of(target), &config.vips).is_some();
+        // Routers may ignore a probe from outside their subnet, which would look like an outage.
+        routers.retain(|router| self.own.is_on_link(*router) || !targets::is_in_vip_subnet(config, *router));
         routers.retain(can_probe);
         neighbours.retain(can_probe);
         agent.reachability.set_targets(&routers, &neighbours);

@@ -63,6 +63,12 @@ fn is_member(config: &ClusterConfig, address: IpAddr) -> bool {
         || servers.any(|server| server.address == ServerAddress::Ip(address))
 }
 
+/// Returns whether an address is in the subnet of an IPv4 VIP that has a prefix length.
+pub(super) fn is_in_vip_subnet(config: &ClusterConfig, address: IpAddr) -> bool {
+    let mut subnets = config.vip_prefixes.iter().flat_map(|(vip, length)| ipnet::IpNet::new(*vip, *length));
+    address.is_ipv4() && subnets.any(|subnet| subnet.contains(&address))
+}
+
 /// Returns the next hops that are not part of the cluster, without duplicates.
 pub(super) fn routers(config: &ClusterConfig, mut next_hops: Vec<IpAddr>) -> Vec<IpAddr> {
     next_hops.retain(|address| !is_member(config, *address));

@@ -48,3 +48,9 @@ fn serves_without_address_in_subnet(own: fn(usize) -> Option<String>) -> Result<
 fn vip_is_served_when_it_is_the_only_address_on_the_interface() -> Result<()> {
     serves_without_address_in_subnet(|_| None)
 }
+
+#[test]
+#[ignore = "needs root"]
+fn vip_is_served_when_the_interface_has_only_a_private_address() -> Result<()> {
+    serves_without_address_in_subnet(|number| Some(format!("10.9.0.{number}/24")))
+}
