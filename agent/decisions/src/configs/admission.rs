@@ -195,7 +195,7 @@ pub fn ensure_no_new_commands(ours: &ClusterConfig, theirs: &ClusterConfig) -> R
 
 /// How a command is run, which determines its privileges.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Role<'a> {
+enum Usage<'a> {
     /// As a health check, run by the given user or by the default unprivileged user.
     Check(Option<&'a String>),
     /// As the `on_event` hook, run by the agent's own user.
@@ -205,7 +205,7 @@ enum Role<'a> {
 }
 
 /// Returns all commands in a config.
-fn commands(config: &ClusterConfig) -> BTreeSet<(&[String], Role<'_>)> {
+fn commands(config: &ClusterConfig) -> BTreeSet<(&[String], Usage<'_>)> {
     let checks = config.services.iter().flat_map(|service| {
         let of_servers = service.backends.iter().flat_map(|backends| {
             backends.check.iter().chain(backends.servers.iter().filter_map(|server| server.check.as_ref()))
@@ -213,13 +213,13 @@ fn commands(config: &ClusterConfig) -> BTreeSet<(&[String], Role<'_>)> {
         service.check.iter().chain(of_servers)
     });
     let commands = checks.filter_map(|check| match &check.kind {
-        CheckKind::Exec { command, user, .. } => Some((command.as_slice(), Role::Check(user.as_ref()))),
+        CheckKind::Exec { command, user, .. } => Some((command.as_slice(), Usage::Check(user.as_ref()))),
         _ => None,
     });
     let hooks = config.services.iter().flat_map(|service| &service.role_hooks);
     commands
-        .chain(hooks.map(|hook| (hook.command.as_slice(), Role::RoleHook(hook.user.as_ref(), &hook.when))))
-        .chain([(config.on_event.as_slice(), Role::Hook)])
+        .chain(hooks.map(|hook| (hook.command.as_slice(), Usage::RoleHook(hook.user.as_ref(), &hook.when))))
+        .chain([(config.on_event.as_slice(), Usage::Hook)])
         .filter(|(command, _)| !command.is_empty())
         .collect()
 }

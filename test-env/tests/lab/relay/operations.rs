@@ -16,7 +16,7 @@ const PLANNED: [Kind; 7] =
 
 fn keep_connections(hosts: u8) -> Result<()> {
     let traffic = Traffic { load: Load::with_connections(100), newcomers: 50, seed: 1 };
-    let script = Script::random(1, hosts.into(), PLANNED.len(), &PLANNED);
+    let script = Script::random(1, hosts, PLANNED.len(), &PLANNED);
     let report = trial::run_operations(&plan(hosts), &script, traffic, |row| {
         eprintln!("{row}");
         row.ensure_no_disruption()
