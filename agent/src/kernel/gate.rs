@@ -165,11 +165,11 @@ mod tests {
     /// A process that has run out of file descriptors may also have lost its rules.
     #[test]
     #[ignore = "needs root"]
-    fn devices_go_down_without_a_free_descriptor() {
+    fn takes_interfaces_down_when_out_of_file_descriptors() {
         // The limit applies to the whole process, so rerun this test in a child process to avoid affecting other tests.
         const ALONE: &str = "ONEMAC_TEST_ALONE";
         if env::var_os(ALONE).is_none() {
-            let test = "kernel::gate::tests::devices_go_down_without_a_free_descriptor";
+            let test = "kernel::gate::tests::takes_interfaces_down_when_out_of_file_descriptors";
             let mut alone = Command::new(env::current_exe().unwrap());
             let run = alone.args(["--exact", "--ignored", test]).env(ALONE, "1").output().unwrap();
             let said = String::from_utf8_lossy(&run.stdout);

@@ -399,7 +399,7 @@ impl Plan<'_> {
         FINGERPRINTS.into_iter().zip(which).map(move |(of, which)| {
             let digest = Expr::Jhash { of: bytes(of), modulus: u32::MAX, seed: self.wanted.seed };
             rule(
-                "Both copies are equal from the IP header to the end of the packet.",
+                "The flooded and the relayed copy are identical from the IP header onwards.",
                 "",
                 vec![which, Statement::SetMarkFrom(digest), Statement::Verdict(Verdict::Return)],
             )

@@ -169,7 +169,7 @@ fn director(settings: &str, server: &str, check: &str) -> String {
 }
 
 #[test]
-fn self_as_real_server_becomes_active_standby() {
+fn nodes_that_list_only_themselves_import_as_active_standby() {
     for (sources, servers) in [
         (["unicast_src_ip 10.0.0.1", "unicast_src_ip 10.0.0.2"], ["10.0.0.1", "10.0.0.2"]),
         (["", ""], ["10.0.0.1", "10.0.0.2"]),

@@ -42,7 +42,7 @@ fn failover_takes_one_expiry_behind_any_router() {
 }
 
 #[test]
-fn survivor_serves_when_the_only_known_neighbour_fails_with_its_peer() {
+fn survivor_serves_when_peer_and_only_neighbour_fail_together() {
     for config in pairs(&[Router::None]) {
         let mut world = converged_cluster(&config);
         world.inject_fault(Fault::RouterDown { ms: FOREVER });
