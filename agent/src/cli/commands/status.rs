@@ -202,7 +202,7 @@ pub fn details(s: &Status) -> Vec<String> {
     let moves = s.services.iter().filter(|service| service.unsettled > 0 && s.state != "joining");
     let moves = moves.map(|service| {
         format!(
-            "service {}: handing over {} to or from {}",
+            "service {}: moving {} between {} and other hosts",
             service.name,
             format_slice_count(service.unsettled),
             s.host
@@ -252,9 +252,14 @@ fn not_serving(s: &Status) -> Vec<String> {
             }
         }
         if let Some(seconds) = service.held_down_s.filter(|_| service.owned == 0) {
-            let why = match service.why.as_deref().map(Unhealthy::decode) == Some(Unhealthy::PreemptDelay) {
-                true => format!("`preempt_delay` expires in {seconds} s"),
-                false => format!("the health check is flapping; held down for another {seconds} s"),
+            let why = match service.why.as_deref().map(Unhealthy::decode) {
+                Some(Unhealthy::PreemptDelay) => format!("`preempt_delay` expires in {seconds} s"),
+                Some(Unhealthy::Flapping) => {
+                    format!("the health check is flapping; held down for another {seconds} s")
+                }
+                _ => {
+                    format!("even if the health check passes now, it stays held down for another {seconds} s")
+                }
             };
             tell(&service.name, &s.host, &why);
         }
@@ -339,6 +344,18 @@ mod tests {
         }
         assert!(text.contains("  512  50.0 % dns ..."), "{text}");
         assert_eq!(text.matches("refused").count(), 1, "each fact once:\n{text}");
+    }
+
+    #[test]
+    fn single_failure_is_not_called_flapping() {
+        for (reason, is_flapping) in [(Unhealthy::Failed("refused"), false), (Unhealthy::Flapping, true)] {
+            let mut status = example();
+            let service = &mut status.services[0];
+            (service.why, service.held_down_s, service.owned) = (Some(reason.encode()), Some(2), 0);
+            let lines = details(&status).join("\n");
+            assert!(lines.contains("held down for another 2 s"), "{lines}");
+            assert_eq!(lines.contains("flapping"), is_flapping, "{lines}");
+        }
     }
 
     #[test]

@@ -31,7 +31,7 @@ fn hold_down_grows_for_flapping_server() -> Result<()> {
         let third = pauses.len() == 3;
         if third {
             let text = flapping.onemac(&["status"])?.stdout;
-            ensure!(text.contains("dns") && text.contains("is flapping; held down for another"), "{text}");
+            ensure!(text.contains("dns") && text.contains("held down for another"), "{text}");
             let told = service_status(flapping, "dns")?;
             ensure!(told["held_out_s"].as_u64() > Some(0) && told["owned"] == 0, "{told}");
         }

@@ -102,7 +102,10 @@ fn hostname() -> Option<String> {
 
 fn start_command() -> String {
     match container::is_application_container() {
-        true => "docker compose up --detach    # or however you start the agent's container".into(),
+        true => {
+            "onemac run    # or start the agent's container, for example with `docker compose up --detach`"
+                .into()
+        }
         false => format!("systemctl enable --now {}", names().unit),
     }
 }

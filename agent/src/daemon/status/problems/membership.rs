@@ -38,7 +38,7 @@ impl Detector<'_> {
         let down = self.peers().filter(|host| self.is_down(host) && !self.is_named_by_hold(&host.name));
         down.map(|host| Condition::HostDown {
             host: host.name.clone(),
-            silent_s: host.heard_ms.unwrap_or_default().div_ceil(1000),
+            silent_s: (host.heard_ms.unwrap_or_default() / 1000).max(1),
             partitioned,
             serving,
         })
