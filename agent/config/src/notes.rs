@@ -52,6 +52,7 @@ impl ClusterConfig {
             .chain(self.two_host_majority())
             .chain(self.writers())
             .chain(self.writable_replicas())
+            .chain(self.preempting_primaries())
             .chain(self.incomplete_role_hooks())
             .chain(self.unchecked())
             .chain(self.unprivileged_signals())
@@ -133,6 +134,17 @@ impl ClusterConfig {
                 ),
                 advice: "if the check passes only on the primary, add `role: true` to it; otherwise set `all_failed: silent`".into(),
             })
+        })
+    }
+
+    /// After a failover, the old primary may come back still believing that it is the primary.
+    fn preempting_primaries(&self) -> impl Iterator<Item = Note> {
+        self.services.iter().filter(|service| service.preempt && service.has_role_check()).map(|service| Note {
+            what: format!(
+                "service {}: with `preempt`, clients return to a former primary as soon as it passes the role check again",
+                service.name
+            ),
+            advice: "remove `preempt`, so that clients stay with the promoted server".into(),
         })
     }
 

@@ -40,6 +40,12 @@ fn warns_if_clients_could_be_sent_to_a_replica() {
 }
 
 #[test]
+fn warns_if_a_former_primary_could_take_its_clients_back() {
+    let keys = "check: { type: exec, command: [/bin/x], role: true }, preempt: true";
+    assert!(notes(keys).contains("former primary"));
+}
+
+#[test]
 fn warns_if_a_standby_hook_misses_a_role() {
     let hook = |when| {
         notes(&format!("check: {{ type: tcp }}, role_hooks: [{{ when: [{when}], command: [/bin/x] }}]"))

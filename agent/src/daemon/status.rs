@@ -253,9 +253,9 @@ impl Snapshot<'_> {
             Some(NoWeight) => Some("the host has weight 0".into()),
             Some(NoDelivery) => Some("the host receives no VIP traffic".into()),
             Some(Ineligible::Unhealthy) => health.or_else(|| Some("unhealthy".into())),
-            Some(LinkedService) => {
-                Some("a service that must run on the same host is unhealthy or drained there".into())
-            }
+            Some(LinkedService) => Some(
+                "a service that must run on the same host is unhealthy, drained or on standby there".into(),
+            ),
             Some(Standby) => Some("standby (another host is active)".into()),
             None => health
                 .or_else(|| excluded(h, service).map(|excluded| format!("the host {excluded}")))

@@ -44,6 +44,7 @@ impl Site<'_> {
     pub async fn check(&self, report: &mut Report) {
         self.check_secret(report);
         self.check_ipvs(report);
+        super::roles::check(report, self.config);
         if self.config.services.iter().any(|service| service.cut_connections) {
             machine::check_socket_destruction(report);
         }

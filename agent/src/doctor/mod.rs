@@ -10,6 +10,7 @@ mod firewall;
 mod listeners;
 mod machine;
 mod process;
+mod roles;
 mod site;
 
 use std::path::Path;

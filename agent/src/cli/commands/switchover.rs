@@ -36,8 +36,8 @@ pub fn switchover(run_dir: &Path, host: &str, service: Option<&str>) -> Result<(
     println!("{target} is active for {service}");
     for host in kept {
         println!(
-            "{service} stays drained on {host}, which would otherwise take it back (`preempt`) and now cannot take over if \
-             {target} fails; to end that, run `onemac switchover {host} --service {service}`"
+            "{service} stays drained on {host}, which would otherwise take it back (`preempt`); it serves only if no \
+             other host can. To switch back, run `onemac switchover {host} --service {service}`"
         );
     }
     Ok(())
