@@ -301,20 +301,28 @@ impl Reachability {
 
     /// Returns the target of the burst if its next probe is due.
     fn continue_burst(&mut self, now: Time) -> Option<IpAddr> {
-        let gap = self.length(self.burst.as_ref()?) / BURST;
+        let length = self.length(self.burst.as_ref()?);
+        let grace = (self.self_check_budget() * 3 / 4).saturating_sub(length);
         let burst = self.burst.as_mut().filter(|burst| now >= burst.next)?;
-        (burst.sent, burst.next) = (burst.sent + 1, now + gap);
+        (burst.sent, burst.next) = (burst.sent + 1, now + length / BURST);
+        if burst.sent == BURST && burst.for_self_check {
+            // An overloaded machine delays the peers' messages and the router's replies alike. A long lease leaves time
+            // to wait for them.
+            burst.next = burst.next + grace;
+        }
         Some(burst.target)
     }
 
-    /// Returns the duration of a burst. A self-check burst is short enough for a faulty host to report its fault before
-    /// its peers' leases expire.
+    /// Returns the time over which the probes of a burst are spread.
     fn length(&self, burst: &Burst) -> Duration {
+        if burst.for_self_check { self.self_check_budget().min(TIMEOUT) } else { BURST_LENGTH }
+    }
+
+    /// Returns the time that a self-check may take, so that a faulty host reports its fault before its peers' leases
+    /// expire.
+    fn self_check_budget(&self) -> Duration {
         let Timing { heartbeat, lease } = self.timing;
-        match burst.for_self_check {
-            true => (lease.saturating_sub(heartbeat * 5) / 2).max(heartbeat / 2).min(TIMEOUT),
-            false => BURST_LENGTH,
-        }
+        (lease.saturating_sub(heartbeat * 5) / 2).max(heartbeat / 2)
     }
 
     /// Returns the targets of the regular probes that are due: one router, and one neighbour if no router replies.

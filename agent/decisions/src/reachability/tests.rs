@@ -77,6 +77,22 @@ fn self_check_passes_when_only_the_peer_fails() {
 }
 
 #[test]
+fn self_check_waits_for_late_replies_if_the_lease_is_long() {
+    for (late_replies, verdict) in [(3, true), (0, false)] {
+        let mut host = Host::healthy();
+        host.reachability.timing.lease = Duration::from_secs(3);
+        host.hear_peer();
+        host.run(800, |_| false);
+        assert_eq!(host.verdict(), None);
+        for _ in 0..late_replies {
+            host.reachability.handle_reply(host.now(), ROUTER, ROUTER_MAC);
+        }
+        host.run(200, |_| false);
+        assert_eq!(host.verdict(), Some(verdict));
+    }
+}
+
+#[test]
 fn self_check_fails_right_after_startup() {
     Host::new().lose_both();
 }

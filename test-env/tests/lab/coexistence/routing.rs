@@ -163,7 +163,7 @@ fn doctor_reports_a_priority_rule_that_affects_local_clients() -> Result<()> {
     for (condition, is_reported) in [("", true), ("oifname != \"lo\"", false)] {
         let rules = format!(
             "table inet qos; delete table inet qos; table inet qos {{ chain shape {{ \
-             type filter hook postrouting priority mangle; {condition} tcp dport {PORT} meta priority set 1:10; }}; }}"
+             type filter hook postrouting priority mangle; {condition} tcp dport {PORT} meta priority set 0x10010; }}; }}"
         );
         host.netns().run("nft", &[&rules])?;
         let report = host.onemac(&["doctor"])?.stdout;
