@@ -131,9 +131,11 @@ impl Firewall {
         let mut bases = self.base_chains(packet, Kind::Outgoing).into_iter();
         let (_, table, name) = bases.find(|(base, table, name)| {
             let classifies = |rule: &Vec<Step>| {
-                rule.contains(&Step::Classify)
-                    && !rule.iter().any(loads_interface)
-                    && table.evaluate_rule(rule, packet).0 == Match::Yes
+                let Some(at) = rule.iter().position(|step| *step == Step::Classify) else { return false };
+                // nft loads the new priority with an expression that is not a condition.
+                let conditions = rule[..at].strip_suffix(&[Step::Unknown]).unwrap_or(&rule[..at]);
+                !conditions.iter().any(loads_interface)
+                    && table.evaluate_rule(conditions, packet).0 == Match::Yes
             };
             base.order.0 as i32 == libc::NF_INET_POST_ROUTING
                 && table.chains[*name].rules.iter().any(classifies)
