@@ -3,7 +3,7 @@
 //! [`ruleset`] turns a [`DesiredState`] into a [`model::Ruleset`], which is plain ordered data and does not touch the kernel.
 //! [`model::Ruleset::to_nft`] prints it in nft syntax, and [`netlink::Netfilter`] installs the same data in one
 //! transaction and reads it back. `running` updates slices and renews the lease once the rules are installed.
-//! [`sysctl::desired`] lists the kernel settings as data. [`firewall`] reads the rules of other software and determines
+//! [`sysctl::for_interfaces`] lists the kernel settings as data. [`firewall`] reads the rules of other software and determines
 //! which packets they drop. [`Affinity::slice_of`] computes the slice that the kernel's hash assigns to a client.
 //!
 //! This crate does not decide slice ownership, which is the job of onemac-core. Links, addresses and writing the

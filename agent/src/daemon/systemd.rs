@@ -61,7 +61,7 @@ impl Systemd {
         Systemd { to, beat, beat_due: now, due: now, ready: true, ..Systemd::default() }
     }
 
-    /// Returns when [`notify`](Self::speak) should next be called, or `None` if it never needs to be.
+    /// Returns when [`notify`](Self::notify) should next be called, or `None` if it never needs to be.
     pub fn due(&self) -> Option<Time> {
         self.to.as_ref().map(|_| self.due)
     }

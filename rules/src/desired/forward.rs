@@ -49,7 +49,7 @@ const ENDPOINTS6: RawField = RawField { base: Base::Network, offset: 12, len: 12
 /// A service that is forwarded to real servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Forward {
-    /// The name of one of [`DesiredState::services`](super::Wanted::services).
+    /// The name of one of [`DesiredState::services`](super::DesiredState::services).
     pub service: String,
     /// Forwarding method.
     pub method: Forwarding,

@@ -19,7 +19,7 @@ pub enum SliceState {
     /// dropped silently, because their connection may be on the slice's previous owner.
     Shared,
     /// Like `Own`, for a slice whose owner has failed while another host still has connections in it. Non-SYN segments
-    /// from the clients in [`Wanted::remote_connections`](super::Wanted::elsewhere) are treated as in `Shared`. All other
+    /// from the clients in [`DesiredState::remote_connections`](super::DesiredState::remote_connections) are treated as in `Shared`. All other
     /// clients of the failed host get a reset.
     Successor,
     /// Like `Shared`, but packets relayed by the previous owner are also accepted. If a packet arrives both directly

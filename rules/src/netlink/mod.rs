@@ -78,7 +78,7 @@ impl Netfilter {
         TableId { family, table: self.table }
     }
 
-    /// Returns the transaction counter, to be passed to [`open_shared`](Self::beside) when opening another connection.
+    /// Returns the transaction counter, to be passed to [`open_shared`](Self::open_shared) when opening another connection.
     pub fn commits(&self) -> Commits {
         self.commits.clone()
     }

@@ -43,7 +43,7 @@ impl Netfilter {
     /// `to` replaces it, even if it ends earlier.
     ///
     /// Each lookup sees either all or none of the transaction, but a packet performs several lookups. A packet already
-    /// on its way to the chain of [`SliceState::Successor`](crate::SliceState::Heir) may find that its connection was
+    /// on its way to the chain of [`SliceState::Successor`](crate::SliceState::Successor) may find that its connection was
     /// removed from [`DesiredState::remote_connections`] together with that state. To avoid this, remove the connections in a later
     /// update, since nothing else uses them. [`DesiredState::just_moved`] does the same for a packet on its way to conntrack.
     pub fn change(&mut self, from: &DesiredState, to: &DesiredState) -> Result<(), Error> {

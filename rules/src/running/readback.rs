@@ -22,7 +22,7 @@ pub struct ReadBack {
     pub services: BTreeMap<String, BTreeMap<u32, SliceState>>,
     /// In relay mode, the routes of the slices, by service name.
     pub routes: BTreeMap<String, BTreeMap<u32, Route>>,
-    /// Clients whose connections are on other hosts, as in [`Wanted::remote_connections`](crate::Wanted::elsewhere).
+    /// Clients whose connections are on other hosts, as in [`DesiredState::remote_connections`](crate::DesiredState::remote_connections).
     pub elsewhere: BTreeSet<(IpAddr, u16)>,
     /// The hosts whose delivery probes are let through.
     pub hosts: BTreeSet<MacAddr>,

@@ -5,7 +5,7 @@
 //! caller attaches the program to an interface.
 //!
 //! The program must start passing a slice before the rules accept it, and may start dropping it only after the rules
-//! drop it. Call [`XdpFilter::prepare`], then update the rules, then call [`XdpFilter::follow`].
+//! drop it. Call [`XdpFilter::prepare`], then update the rules, then call [`XdpFilter::commit`].
 
 mod program;
 mod table;

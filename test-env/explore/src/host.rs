@@ -82,7 +82,7 @@ pub enum HostEvent {
     Crash(bool),
     /// An agent is started.
     Restart,
-    /// Reports are renumbered (see [`crate::store::Store::live`]). If the flag is set, time also advances by half a
+    /// Reports are renumbered (see `Store::live`). If the flag is set, time also advances by half a
     /// heartbeat.
     Advance(u32, bool),
 }
@@ -224,7 +224,7 @@ impl Host {
         Ok(made)
     }
 
-    /// Renumbers reports; see [`crate::store::Store::live`].
+    /// Renumbers reports; see `Store::live`.
     pub fn renumber(&mut self, rename: Rename<'_>, view: &dyn Fn(ViewId) -> ViewId) {
         if let Some(node) = &mut self.node {
             Arc::make_mut(node).renumber(rename, view);

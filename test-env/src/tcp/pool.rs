@@ -88,7 +88,7 @@ struct State {
 }
 
 impl ConnectionPool {
-    /// Opens `count` connections with the load from [`Load::new`]. Every host must be running an [`super::EchoServer`].
+    /// Opens `count` connections with the load from [`Load::with_connections`]. Every host must be running an [`super::EchoServer`].
     ///
     /// # Errors
     /// Returns an error unless all connections are established and answered within a minute.

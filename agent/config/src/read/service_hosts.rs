@@ -66,7 +66,7 @@ fn member(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<String> {
         return Some(name.clone());
     }
     // A single-host config is a starting point, so its services may name hosts that will be added later.
-    // `Config::not_yet` reports those.
+    // `Config::ineffective_keys` reports those.
     if hosts.count <= 1 {
         return name::host(slot, sink);
     }

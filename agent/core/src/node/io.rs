@@ -142,7 +142,7 @@ pub enum Input {
         by: Option<[u8; 6]>,
     },
     /// Whether this host's own network path works, or `None` if that is unknown. This input is needed while
-    /// [`Node::needs_reachability_probe`](super::Node::wants_answers) returns true.
+    /// [`Node::needs_reachability_probe`](super::Node::needs_reachability_probe) returns true.
     #[serde(rename = "Reached")]
     Reachability(Option<bool>),
     /// A host's [`Extras`] have changed. They apply from its next report onwards.
