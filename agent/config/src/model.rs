@@ -475,7 +475,7 @@ pub enum Quorum {
 
 impl Backends {
     /// Returns the engine in use, which is never [`Engine::Auto`]. That resolves to nftables unless a setting is
-    /// supported [only by IPVS](Self::only_by_ipvs).
+    /// supported [only by IPVS](Self::ipvs_only_setting).
     #[must_use]
     pub fn effective_engine(&self) -> Engine {
         match self.engine {

@@ -50,7 +50,7 @@ pub enum Output {
     /// A new config has taken effect and must be applied. The value lists the services from which its services take
     /// over traffic, or is `None` if only host-local keys changed.
     ConfigApplied(Option<Sources>),
-    /// [`Configs::peers`] or [`Configs::saved`] has changed.
+    /// [`Configs::peers`] or the saved config state has changed.
     SavedStateChanged,
     /// The named host has the secret but is not listed in any local config, so its reports are ignored.
     Ignored(String),

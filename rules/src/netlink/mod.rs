@@ -105,7 +105,7 @@ impl Netfilter {
         }
     }
 
-    /// Like [`install`](Self::install), but does not read the rules back. [`needs_verification`](Self::disturbed) returns true
+    /// Like [`install`](Self::install), but does not read the rules back. [`needs_verification`](Self::needs_verification) returns true
     /// until the ruleset is verified.
     pub fn replace(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
         let hooks = ruleset.tables.iter().flat_map(|t| &t.chains).filter_map(|c| c.hook.as_ref());
