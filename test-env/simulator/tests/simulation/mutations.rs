@@ -107,7 +107,8 @@ fn shortened_plan_violates_the_same_invariant() {
     let (config, faults, violation) = (0..SEEDS)
         .find_map(|seed| {
             let config = Config::from_seed(seed, None, None).with_mutation(Mutation::NoMargin);
-            let faults = plan(&config);
+            // A plan with very few faults may be minimal already.
+            let faults = Some(plan(&config)).filter(|faults| faults.len() >= 10)?;
             let violation = run(&config, &faults, false).violation?;
             Some((config, faults, violation))
         })
