@@ -104,7 +104,7 @@ fn one_host_is_draining() {
         &board,
         &[
             "ns3   draining",
-            "service default: handing over 17 slices",
+            "service default: moving 17 slices",
             "ns3 is drained (all services)",
             "ns3: 3 connections left",
         ],
