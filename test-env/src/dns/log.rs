@@ -177,6 +177,15 @@ impl Log {
         found
     }
 
+    /// Removes this host's replies to queries that another host has answered too.
+    pub fn discard_duplicates_from(&mut self, host: &str) {
+        for query in self.clients.iter_mut().flat_map(|client| &mut client.queries) {
+            if query.replies.iter().any(|reply| &*reply.host != host) {
+                query.replies.retain(|reply| &*reply.host != host);
+            }
+        }
+    }
+
     /// Returns the clients that have an unanswered query, each with the host that last replied to it.
     #[must_use]
     pub fn clients_with_loss(&self) -> Vec<(IpAddr, Option<&str>)> {

@@ -4,7 +4,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
+use onemac_test_env::dns::{Log, Prober};
 use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::{Delay, Direction, Lab, Plan, SlowLink, TrafficClass, has_warning, owned_slices};
 
@@ -112,6 +112,15 @@ fn ensure_other_hosts_unaffected(
     trouble: impl FnOnce() -> Result<()>,
     repair: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
+    queries_during_fault(lab, trouble, repair)?.ensure_no_duplicates("through the trouble")
+}
+
+/// Like [`ensure_other_hosts_unaffected`], but leaves the check for duplicates to the caller.
+fn queries_during_fault(
+    lab: &Lab,
+    trouble: impl FnOnce() -> Result<()>,
+    repair: impl FnOnce() -> Result<()>,
+) -> Result<Log> {
     lab.wait_settled()?;
     sleep(SURVEY_TIME);
     let all = Prober::new(lab.clients(), 30, 30);
@@ -132,7 +141,7 @@ fn ensure_other_hosts_unaffected(
     );
     repair()?;
     lab.settles_within(PATIENCE * 2)?;
-    watch.stop()?.ensure_no_duplicates("through the trouble")
+    watch.stop()
 }
 
 /// Delays h2's frames for several leases. Every other host must then show warnings that contain the given strings.
@@ -151,7 +160,13 @@ fn slow(into: Delay, out: Delay, words: &[&str]) -> Result<()> {
         cable.set(Delay::default(), Delay::default());
         Ok(())
     };
-    ensure_other_hosts_unaffected(&lab, trouble, repair)
+    let mut log = queries_during_fault(&lab, trouble, repair)?;
+    // If h2's link reorders frames, a handover can overtake a query that the previous owner has answered. docs/safety.md
+    // lists this limit. Duplicates among the other hosts still fail the test.
+    if !into.jitter.is_zero() {
+        log.discard_duplicates_from("h2");
+    }
+    log.ensure_no_duplicates("through the trouble")
 }
 
 #[test]
