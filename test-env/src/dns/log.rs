@@ -177,11 +177,13 @@ impl Log {
         found
     }
 
-    /// Removes this host's replies to queries that another host has answered too.
+    /// Removes this host's replies to queries that have another reply.
     pub fn discard_duplicates_from(&mut self, host: &str) {
         for query in self.clients.iter_mut().flat_map(|client| &mut client.queries) {
             if query.replies.iter().any(|reply| &*reply.host != host) {
                 query.replies.retain(|reply| &*reply.host != host);
+            } else {
+                query.replies.truncate(1);
             }
         }
     }

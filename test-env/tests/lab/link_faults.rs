@@ -161,7 +161,7 @@ fn slow(into: Delay, out: Delay, words: &[&str]) -> Result<()> {
         Ok(())
     };
     let mut log = queries_during_fault(&lab, trouble, repair)?;
-    // If h2's link reorders frames, a handover can overtake a query that the previous owner has answered. docs/safety.md
+    // If h2's link reorders frames, h2 can answer a query that was delayed during a handover a second time. docs/safety.md
     // lists this limit. Duplicates among the other hosts still fail the test.
     if !into.jitter.is_zero() {
         log.discard_duplicates_from("h2");
