@@ -33,11 +33,6 @@ pub const AWAITING_PREEMPT_DELAY: &str = "it is well, and waits for `preempt_del
 /// Prefix of the reason reported for a service whose role check fails. The check's error follows it.
 pub const ROLE_STANDBY: &str = "standby: ";
 
-/// Returns whether this reason for not serving indicates a problem. The other reasons occur in a healthy cluster.
-pub fn is_fault(reason: &str) -> bool {
-    crate::unhealthy::Unhealthy::decode(reason).is_fault()
-}
-
 /// Returns whether the service's own health check applies to this host. If the service has real servers, this is only
 /// the case for an `exec` check that is configured in addition to their check. It then determines the director's
 /// health.

@@ -8,7 +8,8 @@ use onemac_config::{ClusterConfig, Mode, Role, RoleHook, Service};
 use onemac_core::report::HostState;
 
 use crate::agent::Agent;
-use crate::health::{NOT_YET_CHECKED, is_fault};
+use crate::health::NOT_YET_CHECKED;
+use crate::unhealthy::Unhealthy;
 
 /// This host has taken on a role, or a reload has added hooks for its current role.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +58,7 @@ impl Roles {
             let is_faulty = match agent.healths.unhealthy_reason(&service.name) {
                 // A restarted agent knows that the service was unhealthy, but not yet why.
                 Some(why) if why == NOT_YET_CHECKED => before == Some(Role::Fault),
-                why => why.is_some_and(|why| is_fault(&why)),
+                why => why.is_some_and(|why| Unhealthy::decode(&why).is_fault()),
             };
             if is_faulty || !is_link_up || agent.has_delivery_failure() { Role::Fault } else { Role::Standby }
         })

@@ -33,7 +33,7 @@ fn failed_role_check_is_not_a_fault() {
         healths.record_check_result(at(1), "db".into(), Err("refused".into()));
         let reason = healths.unhealthy_reason("db").unwrap();
         assert!(reason.ends_with("refused"));
-        assert_eq!(is_fault(&reason), expected);
+        assert_eq!(crate::unhealthy::Unhealthy::decode(&reason).is_fault(), expected);
     }
 }
 
