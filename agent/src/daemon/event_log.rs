@@ -273,12 +273,12 @@ mod tests {
     fn reports_only_persistent_holds() {
         let mut log = EventLog::new(Events::new("c", "me"));
         let at = |ms: u64| Time(ms * 1_000_000);
-        let deaf = Event::Holding { why: HoldReason::Isolated };
-        log.record(at(0), &deaf);
+        let isolated = Event::Holding { why: HoldReason::Isolated };
+        log.record(at(0), &isolated);
         log.record(at(900), &Event::Holding { why: HoldReason::Listening { missing: vec!["b".into()] } });
         log.flush_pending(at(9000));
         assert_eq!(reported(&log), []);
-        log.record(at(10_000), &deaf);
+        log.record(at(10_000), &isolated);
         (11..20).for_each(|s| log.flush_pending(at(s * 1000)));
         let kinds: Vec<Kind> = reported(&log).into_iter().map(|(kind, ..)| kind).collect();
         assert_eq!(kinds, [Kind::NotServing]);

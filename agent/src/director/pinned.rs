@@ -102,9 +102,9 @@ mod tests {
         let forwards = forwards::initial(&config, &hosts, &Neighbours::new());
         let slots = Slots { seed: 7, forwards: &forwards, coming: &forwards, changed: &BTreeSet::new() };
         let ids = forwards[0].servers.iter().map(|server| server.id);
-        let astray =
+        let misdirected =
             ids.filter(|id| slots.misdirects_connection(&config.services[0], &connection(4000, *id))).count();
-        assert_eq!(astray, 1);
+        assert_eq!(misdirected, 1);
     }
 
     /// A server that is not healthy yet will get some of the slots later, and a director that takes over may not wait

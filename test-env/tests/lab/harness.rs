@@ -41,20 +41,20 @@ fn host_is_reachable_and_switch_learns_its_mac() -> Result<()> {
 fn fdb_watch_detects_briefly_learned_mac() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let mut watch = lab.switch().watch(lab.dir())?;
-    let stranger = "02:00:00:00:99:99";
-    assert!(watch.changes_for_mac(stranger)?.is_empty());
+    let unknown_mac = "02:00:00:00:99:99";
+    assert!(watch.changes_for_mac(unknown_mac)?.is_empty());
     let frame = onemac_test_env::frames::arp_request(
-        onemac_test_env::frames::mac(stranger),
+        onemac_test_env::frames::mac(unknown_mac),
         "192.0.2.99".parse()?,
         addr::VIP4,
     );
     onemac_test_env::frames::Injector::open(lab.neighbour(), "eth0")?.send(&frame)?;
-    lab.wait_until("the switch learns the stranger", PATIENCE, || {
-        Ok(lab.switch().learned_port(stranger)?.is_some())
+    lab.wait_until("the switch learns the MAC address", PATIENCE, || {
+        Ok(lab.switch().learned_port(unknown_mac)?.is_some())
     })?;
     lab.switch().netns().ip("link set lan down")?;
-    assert_eq!(lab.switch().learned_port(stranger)?, None);
-    assert!(!watch.changes_for_mac(stranger)?.is_empty());
+    assert_eq!(lab.switch().learned_port(unknown_mac)?, None);
+    assert!(!watch.changes_for_mac(unknown_mac)?.is_empty());
     Ok(())
 }
 
