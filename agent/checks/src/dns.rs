@@ -131,6 +131,11 @@ pub(crate) async fn query_udp(
             Some(own) => UdpSocket::bind((own, 0)).await?,
             None => there,
         };
+        // If the server's port is closed and in the ephemeral range, the kernel may assign it to this socket, which
+        // would then receive its own query.
+        if socket.local_addr()? == ends.to {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
         // This fails without the required privilege, in which case another host may respond.
         let _ =
             setsockopt(&socket, nix::sys::socket::sockopt::Priority, &LOCAL_SOCKET_PRIORITY.cast_signed());
@@ -283,6 +288,17 @@ mod tests {
         assert!(!is_same(RecordType::A, "192.0.2.10", "192.0.2.1"));
         assert!(is_same(RecordType::TXT, "v=1 Yes", "\"v=1 Yes\""));
         assert!(!is_same(RecordType::TXT, "v=1 Yes", "v=1 yes"));
+    }
+
+    #[tokio::test]
+    async fn socket_that_gets_the_port_of_the_server_reports_it_as_closed() {
+        // No other test uses this loopback address, so the port stays free.
+        let address = std::net::UdpSocket::bind("127.0.53.1:0").unwrap().local_addr().unwrap();
+        let query = DnsQuery::new("example.org", Asked::Txt).unwrap();
+        let expected = Expected { rcode: Rcode::NoError, answer: None };
+        let deadline = Deadline::start(std::time::Duration::from_secs(5));
+        let result = query_udp(Endpoints { from: address, to: address }, &query, expected, deadline).await;
+        assert_eq!(result, Err("connection refused".to_owned()));
     }
 
     #[test]
