@@ -90,11 +90,11 @@ fn ensure_coexistence(agent_starts_first: bool) -> Result<()> {
     let _reference_software = start_software(&reference, reference.hosts())?;
     for (host, expected) in lab.hosts().iter().zip(reference.hosts()) {
         ensure_software_works(&lab, host)?;
-        let [found, expected] = [host, expected].map(|host| Snapshot::take_comparable(host.netns()));
-        expected?.ensure_same(
-            &found?,
-            &format!("on {}, compared with a host that never ran onemac", host.name()),
-        )?;
+        // The last host of a cluster removes its state only after a grace period for restarts.
+        lab.wait_until(&format!("{} to be restored", host.name()), PATIENCE, || {
+            let [found, expected] = [host, expected].map(|host| Snapshot::take_comparable(host.netns()));
+            expected?.ensure_same(&found?, "compared with a host that never ran onemac").map(|()| true)
+        })?;
     }
     Ok(())
 }
