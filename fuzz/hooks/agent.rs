@@ -16,7 +16,7 @@ use onemac_decisions::frames::Frames;
 use self::conversation::{Host, configs, conversation, secrets};
 use crate::gossip::auth::{Authenticator, Kind};
 use crate::gossip::peer_message::PeerMessage;
-use crate::gossip::probe::Probe;
+use crate::gossip::probe;
 
 #[allow(dead_code, reason = "shared with the unit tests")]
 #[path = "../../agent/src/malformed_input/conversation.rs"]
@@ -32,7 +32,7 @@ pub fn datagram(data: &[u8]) {
     let _ = (
         receiver.receive(Time::from_millis(1000), a, data),
         receiver.sign_greeting(a, data),
-        Probe::verify(data, &keys),
+        probe::verify(data, &keys),
     );
 
     // A fuzzer cannot guess a MAC, so the input is signed to get past that check.

@@ -11,10 +11,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use onemac_decisions::delivery::Probe;
 use pnet::packet::Packet;
 use pnet::packet::udp::{MutableUdpPacket, UdpPacket, ipv4_checksum, ipv6_checksum};
 use pnet::packet::util::checksum;
-use serde::{Deserialize, Serialize};
 
 use super::{Mac, is_authentic, mac};
 use crate::config::secret::Key;
@@ -25,47 +25,28 @@ const IPPROTO_UDP: u8 = 17;
 const IPPROTO_DSTOPTS: u8 = 60;
 const HOPS: u8 = 64;
 
-/// Content of a probe.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Probe {
-    /// Name of the sender.
-    pub host: String,
-    /// Incarnation of the sender.
-    pub incarnation: u64,
-    /// Send time in milliseconds, according to the sender's clock.
-    pub sent_ms: u64,
-    /// Whether the probe was sent to an IPv6 address.
-    pub v6: bool,
-    /// Sequence number, starting at 1 for each agent run and IP version. It is encoded after the other fields so that
-    /// earlier releases ignore it. Probes from those releases have no sequence number.
-    #[serde(skip)]
-    pub number: Option<u32>,
+/// Encodes a probe with one authentication tag per secret.
+pub fn sign(probe: &Probe, keys: &[Key]) -> Vec<u8> {
+    let content = postcard::to_extend(&(probe, probe.number), Vec::new()).unwrap_or_default();
+    let mut bytes = vec![keys.len() as u8];
+    for key in keys {
+        bytes.extend_from_slice(&authentication(key, &content));
+    }
+    bytes.extend_from_slice(&content);
+    bytes
 }
 
-impl Probe {
-    /// Encodes the probe with one authentication tag per secret.
-    pub fn sign(&self, keys: &[Key]) -> Vec<u8> {
-        let content = postcard::to_extend(&(self, self.number), Vec::new()).unwrap_or_default();
-        let mut bytes = vec![keys.len() as u8];
-        for key in keys {
-            bytes.extend_from_slice(&authentication(key, &content));
-        }
-        bytes.extend_from_slice(&content);
-        bytes
-    }
-
-    /// Decodes a probe from a datagram. Returns `None` unless it was signed with one of our secrets.
-    pub fn verify(bytes: &[u8], keys: &[Key]) -> Option<Self> {
-        let (count, rest) = bytes.split_first()?;
-        let (found, content) = rest.split_at_checked(usize::from(*count) * size_of::<Mac>())?;
-        let (found, _) = found.as_chunks();
-        let made_with = |key: &Key| {
-            let expected = authentication(key, content);
-            found.iter().any(|&found| is_authentic(expected, found))
-        };
-        let (probe, rest) = keys.iter().any(made_with).then(|| postcard::take_from_bytes(content).ok())??;
-        Some(Probe { number: postcard::from_bytes(rest).unwrap_or_default(), ..probe })
-    }
+/// Decodes a probe from a datagram. Returns `None` unless it was signed with one of our secrets.
+pub fn verify(bytes: &[u8], keys: &[Key]) -> Option<Probe> {
+    let (count, rest) = bytes.split_first()?;
+    let (found, content) = rest.split_at_checked(usize::from(*count) * size_of::<Mac>())?;
+    let (found, _) = found.as_chunks();
+    let made_with = |key: &Key| {
+        let expected = authentication(key, content);
+        found.iter().any(|&found| is_authentic(expected, found))
+    };
+    let (probe, rest) = keys.iter().any(made_with).then(|| postcard::take_from_bytes(content).ok())??;
+    Some(Probe { number: postcard::from_bytes(rest).unwrap_or_default(), ..probe })
 }
 
 fn authentication(key: &Key, content: &[u8]) -> Mac {
@@ -153,30 +134,30 @@ mod tests {
         let earlier = ("h1", 7u64, 1234u64, false);
         let content = postcard::to_extend(&earlier, Vec::new()).unwrap();
         let signed = [&[1], &authentication(&key(1), &content)[..], &content].concat();
-        assert_eq!(Probe::verify(&signed, &[key(1)]), Some(Probe { number: None, ..probe() }));
-        assert_eq!(postcard::from_bytes(&probe().sign(&[])[1..]), Ok(earlier));
+        assert_eq!(verify(&signed, &[key(1)]), Some(Probe { number: None, ..probe() }));
+        assert_eq!(postcard::from_bytes(&sign(&probe(), &[])[1..]), Ok(earlier));
     }
 
     #[test]
     fn probe_verifies_with_any_signing_secret() {
-        let signed = probe().sign(&[key(1), key(2)]);
+        let signed = sign(&probe(), &[key(1), key(2)]);
         for keys in [&[key(1)][..], &[key(2)], &[key(3), key(2)]] {
-            assert_eq!(Probe::verify(&signed, keys), Some(probe()));
+            assert_eq!(verify(&signed, keys), Some(probe()));
         }
-        assert_eq!(Probe::verify(&signed, &[key(3)]), None);
-        assert_eq!(Probe::verify(&probe().sign(&[]), &[key(1)]), None);
+        assert_eq!(verify(&signed, &[key(3)]), None);
+        assert_eq!(verify(&sign(&probe(), &[]), &[key(1)]), None);
     }
 
     #[test]
     fn rejects_any_flipped_bit() {
-        let signed = probe().sign(&[key(1)]);
+        let signed = sign(&probe(), &[key(1)]);
         for bit in 0..signed.len() * 8 {
             let mut forged = signed.clone();
             forged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Probe::verify(&forged, &[key(1)]), None, "bit {bit}");
+            assert_eq!(verify(&forged, &[key(1)]), None, "bit {bit}");
         }
         for cut in 0..signed.len() {
-            assert_eq!(Probe::verify(&signed[..cut], &[key(1)]), None);
+            assert_eq!(verify(&signed[..cut], &[key(1)]), None);
         }
     }
 

@@ -22,11 +22,12 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use tokio::sync::watch;
 
 use onemac_core::delivery::PerVersion;
+use onemac_decisions::delivery::return_path::{Baseline, Connectivity};
 use onemac_rules::MAX_INTERNAL_INTERFACES;
 
 use super::link::{self, Interface};
 use super::netfilter::Netfilter;
-use super::return_path::{Connectivity, ReturnPath, merge};
+use super::return_path::ReturnPath;
 use super::reverse_path::{self, ReturnRoute, ReversePath};
 use super::rtnl::{self, attribute};
 use crate::config::instance::names;
@@ -40,9 +41,6 @@ const DEBOUNCE: Duration = Duration::from_millis(20);
 const MIN_SCAN_DELAY: Duration = Duration::from_millis(100);
 const SCAN_DELAY_FACTOR: u32 = 20;
 
-/// Period after agent startup during which new routes and addresses are added to the baseline. Losing part of the
-/// baseline is reported.
-const STARTUP_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of routers to monitor.
 const NEXT_HOPS_MAX: usize = 4;
 /// Delay before retrying a failed scan.
@@ -159,7 +157,7 @@ pub fn spawn_monitor(
     tokio::spawn(async move {
         // Start with a scan, to catch changes made before the subscription.
         let mut known = now;
-        let (mut had, start) = (PerVersion::<Connectivity>::default(), Instant::now());
+        let mut baseline = Baseline::new(crate::util::clock::now());
         loop {
             drain_during(&mut news, tokio::time::sleep(DEBOUNCE)).await;
             let began = Instant::now();
@@ -173,11 +171,7 @@ pub fn spawn_monitor(
                     reverse_path.update_route(&apart_from.name, route, &warnings);
                     if let Some(ways) = facts.return_paths(&apart_from) {
                         way_back.set_next_hops(facts.next_hops(&apart_from));
-                        // Routes and addresses may be configured shortly after the agent starts.
-                        if start.elapsed() < STARTUP_PERIOD {
-                            had = merge(had, ways);
-                        }
-                        way_back.check((had, ways), &apart_from.name, &apart_from.vips, &warnings);
+                        way_back.check(&mut baseline, ways, &apart_from.name, &apart_from.vips, &warnings);
                     }
                     classify(&facts, &apart_from)
                 }

@@ -5,10 +5,10 @@
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt;
 use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
+use onemac_decisions::delivery::return_path::FilterDrops;
 use parking_lot::Mutex;
 use rtnetlink::Handle;
 
@@ -22,32 +22,6 @@ const KEY: &str = "rp_filter";
 /// An address that only a default route should match. It is reserved for benchmarking (RFC 2544), and nothing is sent
 /// to it.
 const DISTANT_CLIENT: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 254);
-
-/// This many drops within this window are assumed to be client traffic. Every machine receives an occasional stray
-/// packet.
-const CLIENTS: u64 = 10;
-const WITHIN: Duration = Duration::from_secs(10);
-
-/// Tracks packets dropped by strict reverse path filtering.
-#[derive(Debug, Default)]
-struct Drops {
-    /// Start time of the current window, and the drop count at that time.
-    counted: Option<(Instant, u64)>,
-    /// Whether the dropped packets included client traffic.
-    clients: bool,
-}
-
-impl Drops {
-    /// Records the number of packets dropped since boot. `None` means that the filter is not strict.
-    fn note(&mut self, at: Instant, dropped: Option<u64>) {
-        let Some(dropped) = dropped else { return *self = Drops::default() };
-        let (since, before) = *self.counted.get_or_insert((at, dropped));
-        self.clients |= dropped >= before + CLIENTS;
-        if at.duration_since(since) >= WITHIN {
-            self.counted = Some((at, dropped));
-        }
-    }
-}
 
 /// A route to remote clients that does not use the service interface.
 #[derive(Clone, Debug)]
@@ -78,7 +52,7 @@ pub(super) async fn interfaces_to_clients(handle: &Handle, sources: Vec<IpAddr>)
 /// Tracks whether reverse path filtering drops client packets. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct ReversePath {
-    drops: Arc<Mutex<Drops>>,
+    drops: Arc<Mutex<FilterDrops>>,
     /// Name of the service interface, and the route to remote clients if it uses a different interface.
     routes: Arc<Mutex<(String, Option<ReturnRoute>)>>,
 }
@@ -98,7 +72,7 @@ impl ReversePath {
         // The kernel uses the larger of the two values.
         let route = route.filter(|_| value("all").max(value(&service)) == 1);
         let dropped = route.as_ref().and_then(|_| dropped(&fs::read_to_string("/proc/net/netstat").ok()?));
-        self.drops.lock().note(Instant::now(), dropped);
+        self.drops.lock().record(crate::util::clock::now(), dropped);
         let route = route.filter(|route| !route.has_routed_clients || self.drops_clients());
         let what = route.map(|ReturnRoute { interface, .. }| {
             format!(
@@ -115,7 +89,7 @@ impl ReversePath {
     /// Returns whether this host is known to drop client packets. This stays `false` as long as all clients are on its
     /// own network.
     pub fn drops_clients(&self) -> bool {
-        self.drops.lock().clients
+        self.drops.lock().drops_clients()
     }
 }
 
@@ -130,19 +104,6 @@ fn dropped(netstat: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn stray_packets_are_not_counted_as_clients() {
-        let (start, mut drops) = (Instant::now(), Drops::default());
-        let mut note = |second, dropped| {
-            drops.note(start + Duration::from_secs(second), dropped);
-            drops.clients
-        };
-        // Simulate one drop every two seconds for an hour, on top of 1,000 earlier drops.
-        assert!(!(0..3600).any(|second| note(second, Some(1000 + second / 2))));
-        assert!(note(3601, Some(2815)) && note(4000, Some(2815)), "until the setting is right");
-        assert!(!note(4001, None) && !note(4002, Some(2815)));
-    }
 
     #[test]
     fn parses_drop_counter() {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use onemac_core::node::{Node, StartParams};
 use onemac_core::time::Time;
+use onemac_decisions::delivery::Probe;
 use onemac_decisions::exchange::Via;
 use onemac_testkit::fuzz::{self, Samples};
 
@@ -19,7 +20,7 @@ use crate::config::secret::Secrets;
 use crate::control::messages::{AdminCommand, BackendRequest, CommandRequest};
 use crate::gossip::auth::{Authenticator, Kind};
 use crate::gossip::peer_message::PeerMessage;
-use crate::gossip::probe::Probe;
+use crate::gossip::probe;
 
 fn address(n: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, n], 7946))
@@ -78,10 +79,12 @@ fn damaged_peer_messages_do_not_panic() {
 #[test]
 fn damaged_probes_do_not_panic() {
     let keys = secrets().keys();
-    let probe =
-        Probe { host: "a".into(), incarnation: 7, sent_ms: 1 << 40, v6: true, number: Some(9) }.sign(&keys);
+    let probe = probe::sign(
+        &Probe { host: "a".into(), incarnation: 7, sent_ms: 1 << 40, v6: true, number: Some(9) },
+        &keys,
+    );
     fuzz::fuzz_bytes("delivery probes", &Samples::new([probe]), |bytes| {
-        let _ = Probe::verify(bytes, &keys);
+        let _ = probe::verify(bytes, &keys);
     });
 }
 

@@ -1,5 +1,4 @@
-//! Tracks which delivery probes from each host were received and which were missed. This module is pure: the current
-//! time is passed as an argument.
+//! Tracks which delivery probes from each host were received and which were missed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +6,7 @@ use std::time::Duration;
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::time::Time;
 
-use crate::gossip::probe::Probe;
+use super::Probe;
 
 /// Maximum number of probe packets that a host sends and receives per second, regardless of cluster size.
 const PER_SECOND: u32 = 20;
@@ -128,6 +127,11 @@ impl ProbeHistory {
         if self.known.is_empty() {
             self.since = now;
         }
+    }
+
+    /// Returns the names of the live hosts.
+    pub fn live_hosts(&self) -> impl Iterator<Item = &str> {
+        self.known.keys().map(String::as_str)
     }
 
     /// Shifts all timestamps forward by `by`.
@@ -285,7 +289,7 @@ mod tests {
         assert_eq!(missed(&seen, now + 800), ["b", "c"]);
         assert!(!seen.all_missing(at(now + 799), IpVersion::V4));
         seen.set_live_hosts(at(now), &[]);
-        assert!(missed(&seen, now + 5000).is_empty(), "nobody lives");
+        assert!(missed(&seen, now + 5000).is_empty(), "no peer is alive");
     }
 
     #[test]
@@ -298,11 +302,11 @@ mod tests {
             assert!(!missed(&seen, now));
         }
         seen.set_live_hosts(at(3600), &["b", "c"]);
-        assert!(!missed(&seen, 3600), "nobody listened for three seconds");
+        assert!(!missed(&seen, 3600), "this host was stalled for three seconds");
         seen.set_live_hosts(at(3800), &["b", "c"]);
-        assert!(missed(&seen, 3800), "nobody's probes came while it ran, for 800 ms");
+        assert!(missed(&seen, 3800), "no probe arrived during 800 ms of running time");
         seen.set_live_hosts(at(6800), &["b", "c"]);
-        assert!(missed(&seen, 6800), "it knew that before it stood still once more");
+        assert!(missed(&seen, 6800), "a second stall does not clear the finding");
     }
 
     #[test]
@@ -319,7 +323,7 @@ mod tests {
         assert!(!seen.record(at(10), &probe("b", 1000), Some(7)), "it is the same");
         assert!(!seen.record(at(10), &probe("b", 900), Some(7)), "it is older");
         assert!(!seen.record(at(10), &probe("b", 1300), Some(8)), "another incarnation");
-        assert!(!seen.record(at(10), &probe("x", 1300), Some(7)), "a stranger");
+        assert!(!seen.record(at(10), &probe("x", 1300), Some(7)), "an unknown host");
         assert!(!seen.record(at(60_000), &probe("b", 1300), Some(7)), "it was kept for a minute");
         assert!(seen.record(at(60_000), &probe("b", 60_900), Some(7)));
     }

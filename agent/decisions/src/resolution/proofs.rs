@@ -1,5 +1,5 @@
 //! Tracks proofs, which are the unsolicited ARP replies and neighbour advertisements that every serving host sends
-//! periodically to show that its replies get through. This module is pure: the current time is passed as an argument.
+//! periodically to show that its replies get through.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -76,7 +76,7 @@ mod tests {
         proofs.record(at(1000), "b", IpVersion::V4);
         let missing = |proofs: &Proofs, other| proofs.are_missing("b", IpVersion::V4, interval, other);
         assert!(!missing(&proofs, Some(at(4000))) && missing(&proofs, Some(at(4200))));
-        assert!(!missing(&proofs, None), "nothing comes of it: it stands still");
+        assert!(!missing(&proofs, None), "a host that sends nothing at all has stalled");
         assert!(!proofs.are_missing("c", IpVersion::V4, interval, Some(at(9000))), "it sends none");
         proofs.reset(at(4100));
         assert!(!missing(&proofs, Some(at(4200))));

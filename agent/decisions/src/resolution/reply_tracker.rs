@@ -1,5 +1,4 @@
-//! Tracks requests to one machine and decides when missing replies mean that it is unresponsive. This module is pure:
-//! the current time is passed as an argument.
+//! Tracks requests to one machine and decides when missing replies mean that it is unresponsive.
 
 use std::time::Duration;
 
@@ -103,47 +102,47 @@ mod tests {
     /// Runs the prober over the time range `ms`, with `answers` deciding which requests get a reply. Returns when the
     /// machine first became unresponsive, and whether it is unresponsive at the end.
     fn run(
-        dialogue: &mut ReplyTracker,
+        tracker: &mut ReplyTracker,
         ms: std::ops::Range<u64>,
         answers: impl Fn(u32) -> bool,
     ) -> (Option<u64>, bool) {
         let (mut first, mut asked) = (None, 0);
         for now in ms.step_by(50) {
-            if dialogue.poll_request(Time::from_millis(now), INTERVAL) {
+            if tracker.poll_request(Time::from_millis(now), INTERVAL) {
                 asked += 1;
                 if answers(asked) {
-                    dialogue.record_reply();
+                    tracker.record_reply();
                 }
             }
-            if dialogue.is_unresponsive() {
+            if tracker.is_unresponsive() {
                 first = first.or(Some(now));
             }
         }
-        (first, dialogue.is_unresponsive())
+        (first, tracker.is_unresponsive())
     }
 
     #[test]
     fn detects_silence_within_two_seconds_and_recovers() {
-        let mut dialogue = ReplyTracker::default();
-        assert_eq!(run(&mut dialogue, 0..60_000, |_| true), (None, false));
-        let (first, silent) = run(&mut dialogue, 60_000..90_000, |_| false);
+        let mut tracker = ReplyTracker::default();
+        assert_eq!(run(&mut tracker, 0..60_000, |_| true), (None, false));
+        let (first, silent) = run(&mut tracker, 60_000..90_000, |_| false);
         assert!(silent && first.is_some_and(|at| at <= 62_000), "{first:?}");
-        assert!(!run(&mut dialogue, 90_000..100_000, |_| true).1);
+        assert!(!run(&mut tracker, 90_000..100_000, |_| true).1);
     }
 
     #[test]
     fn tolerates_10_percent_loss_but_not_30_percent() {
-        let mut dialogue = ReplyTracker::default();
-        assert_eq!(run(&mut dialogue, 0..600_000, |n| n % 10 > 0), (None, false));
-        let (first, _) = run(&mut dialogue, 600_000..640_000, |n| n % 10 > 2);
+        let mut tracker = ReplyTracker::default();
+        assert_eq!(run(&mut tracker, 0..600_000, |n| n % 10 > 0), (None, false));
+        let (first, _) = run(&mut tracker, 600_000..640_000, |n| n % 10 > 2);
         assert!(first.is_some_and(|at| at <= 620_000), "{first:?}");
     }
 
     #[test]
     fn limits_requests_to_unresponsive_machine() {
-        let mut dialogue = ReplyTracker::default();
-        let questions =
-            (0..60_000).step_by(50).filter(|ms| dialogue.poll_request(Time::from_millis(*ms), INTERVAL));
-        assert!(questions.count() < 70);
+        let mut tracker = ReplyTracker::default();
+        let requests =
+            (0..60_000).step_by(50).filter(|ms| tracker.poll_request(Time::from_millis(*ms), INTERVAL));
+        assert!(requests.count() < 70);
     }
 }

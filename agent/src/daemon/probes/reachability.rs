@@ -53,7 +53,7 @@ impl Probes {
                 agent,
                 path,
                 own: &self.own,
-                seen: &self.seen,
+                seen: self.monitor.history(),
             });
         }
         for heard in self.resolution.take_received() {

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use onemac_core::delivery::{Arrival, IpVersion, PerVersion};
 use onemac_core::node::{HostStatus, Status};
 use onemac_core::time::Time;
+use onemac_decisions::delivery::Loss;
 
 use super::Probes;
-use super::history::Loss;
 use crate::control::messages::{ProbeAges, Problem};
 use crate::observe::warnings::Warnings;
 
@@ -29,7 +29,7 @@ impl Probes {
         core: &Status,
         me: &str,
     ) -> BTreeMap<String, BTreeMap<String, ProbeAges>> {
-        let versions = super::versions(&self.config.vips);
+        let versions = super::versions(&self.monitor.config().vips);
         let sees = |by: &HostStatus, of: &HostStatus| {
             let seen_ms = match by.name == me {
                 true => self.seen_ms(now, &of.name),
@@ -50,7 +50,7 @@ impl Probes {
 
     /// Returns problems for hosts that are not, or may not be, receiving client traffic.
     pub fn problems(&self, core: &Status) -> Vec<Problem> {
-        let port = self.config.port;
+        let port = self.monitor.config().port;
         let alive = || core.hosts.iter().filter(|host| host.alive);
         let sees_nobody = |by: &HostStatus, version| {
             let lost = matches!(by.report.delivery.arrival, Arrival::Unknown | Arrival::Nothing);
@@ -59,8 +59,8 @@ impl Probes {
         };
         let nobody_is_reached = |version: &IpVersion| alive().all(|by| sees_nobody(by, *version));
         // If no host receives probes, no individual host is marked as having a delivery failure.
-        let nobody =
-            alive().nth(1).is_some() && super::versions(&self.config.vips).iter().any(nobody_is_reached);
+        let nobody = alive().nth(1).is_some()
+            && super::versions(&self.monitor.config().vips).iter().any(nobody_is_reached);
         let nobody = nobody.then(|| {
             let what =
                 "no host receives the probes sent to the cluster MAC, so clients may be unable to reach the VIP";
@@ -119,7 +119,11 @@ impl Probes {
     /// Warns about intermittent packet loss, which gossip tolerates but which affects clients.
     pub(super) fn warn_about_loss(&self, warnings: &Warnings) {
         // With a slower heartbeat, probes are sent less often than expected, so do not count any as lost.
-        let loss = self.seen.loss().filter(|_| self.config.heartbeat < self.seen.interval);
+        let loss = self
+            .monitor
+            .history()
+            .loss()
+            .filter(|_| self.monitor.config().heartbeat < self.monitor.history().interval);
         let where_to_look =
             "the cable, the switch port (including its MTU) and the NIC error counters (`ip -s link`)";
         let (what, advice) = match loss {

@@ -9,12 +9,13 @@ use std::time::Duration;
 use ipnet::IpNet;
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::time::Time;
+use onemac_decisions::delivery::Probe;
 use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 
 use super::version_of;
 use crate::config::secret::Key;
-use crate::gossip::probe::Probe;
+use crate::gossip::probe;
 use crate::kernel::addresses;
 use crate::observe::warnings::Warnings;
 
@@ -77,7 +78,7 @@ impl Sockets {
             for _ in 0..READ_MAX {
                 match socket.recv(&mut buffer) {
                     Ok(length) => {
-                        let probe = Probe::verify(&buffer[..length], keys);
+                        let probe = probe::verify(&buffer[..length], keys);
                         probes.extend(probe.filter(|probe| probe.v6 == at.is_ipv6()));
                     }
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,

@@ -1,11 +1,8 @@
 //! A tap on the service interface that watches for client frames sent to the cluster MAC. It adds overhead to every
 //! frame, so it is only open while two hosts are not receiving each other's probes.
 
-use std::time::Duration;
-
 use nix::libc;
-use onemac_core::delivery::Arrival;
-use onemac_core::time::Time;
+use onemac_core::delivery::PerVersion;
 use socket2::SockFilter;
 
 use super::resolution::sockets::LENGTH;
@@ -15,49 +12,28 @@ use crate::kernel::PathState;
 use crate::kernel::packet::PacketSocket;
 use crate::kernel::packet_filter::{REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal, load};
 
-/// Time without client frames after which the tap concludes that none are arriving.
-const NO_TRAFFIC_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a client frame counts as evidence that clients are still reaching this host.
-const CLIENT_FRAME_MAX_AGE: Duration = Duration::from_secs(2);
-
 #[derive(Default)]
 pub(super) struct Tap {
-    open: Option<(PacketSocket, Time)>,
-    /// Time at which the last client frame arrived.
-    clients: Option<Time>,
+    socket: Option<PacketSocket>,
 }
 
 impl Tap {
-    /// Opens or closes the tap according to `wanted`, and reads any received frames.
-    pub(super) fn update(&mut self, now: Time, wanted: bool, path: &PathState, cluster_mac: [u8; 6]) {
-        if !wanted || self.open.as_ref().is_some_and(|(tap, _)| !tap.is_bound_to(path.index)) {
-            *self = Tap::default();
+    /// Opens or closes the tap according to `wanted`. Returns the IP versions of the client frames that have arrived, or
+    /// `None` if the tap is closed.
+    pub(super) fn poll(&mut self, wanted: bool, path: &PathState, mac: [u8; 6]) -> Option<PerVersion<bool>> {
+        if self.socket.take_if(|socket| !wanted || !socket.is_bound_to(path.index)).is_some() || !wanted {
+            return None;
         }
-        if !wanted {
-            return;
+        if self.socket.is_none() {
+            self.socket =
+                PacketSocket::open_with_filter(path.index, libc::ETH_P_ALL as u16, &frames_to(mac)).ok();
         }
-        if self.open.is_none() {
-            let all = libc::ETH_P_ALL as u16;
-            let tap = PacketSocket::open_with_filter(path.index, all, &frames_to(cluster_mac));
-            self.open = tap.ok().map(|tap| (tap, now));
+        let mut arrived = PerVersion::default();
+        for frame in frames(self.socket.as_ref()?).iter().filter(|frame| !probe::is_probe(frame)) {
+            let is_ipv6 = frame.get(12..14) == Some(&(libc::ETH_P_IPV6 as u16).to_be_bytes()[..]);
+            *if is_ipv6 { &mut arrived.v6 } else { &mut arrived.v4 } = true;
         }
-        let Some((tap, _)) = &self.open else { return };
-        if frames(tap).iter().any(|frame| !probe::is_probe(frame)) {
-            self.clients = Some(now);
-        }
-    }
-
-    /// Returns what kind of traffic has been arriving.
-    pub(super) fn arrival(&self, now: Time) -> Arrival {
-        match &self.open {
-            Some(_) if self.clients.is_some_and(|at| now.since(at) < CLIENT_FRAME_MAX_AGE) => {
-                Arrival::Clients
-            }
-            Some((_, since)) if now.since(self.clients.unwrap_or(*since)) >= NO_TRAFFIC_TIMEOUT => {
-                Arrival::Nothing
-            }
-            _ => Arrival::Unknown,
-        }
+        Some(arrived)
     }
 }
 

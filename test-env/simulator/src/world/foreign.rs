@@ -73,8 +73,15 @@ impl World {
         let is_answered =
             joins && (self.foreign_owners > 0 || may_not_hear && (0..self.hosts.len()).any(accepts));
         let h = &mut self.hosts[host];
-        if h.is_running(self.now) && std::mem::replace(&mut h.vip_in_use, is_answered) != is_answered {
-            self.feed(host, Input::VipProbeReply { by: is_answered.then_some([8; 6]) });
+        let now = h.clock.read(self.now);
+        if !h.is_running(self.now) {
+            return h.vip_holder.resume(now);
+        }
+        if is_answered {
+            h.vip_holder.record_reply(now, [8; 6]);
+        }
+        if let Some(input) = h.vip_holder.poll(now, joins) {
+            self.feed(host, input);
         }
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use onemac_config::ClusterConfig;
 use onemac_core::connection_lists::ConnectionLists;
-use onemac_core::delivery::Delivery;
 use onemac_core::node::{Checkpoint, Input, Node, StartParams};
 use onemac_core::report::{HostState, Report, Stamp};
 use onemac_core::time::Time;
@@ -14,8 +13,9 @@ use onemac_decisions::configs::{Configs, HashedConfig, History, SavedState};
 use onemac_decisions::frames::Frames;
 use onemac_decisions::message::VERSION;
 use onemac_decisions::operator::OperatorOverrides;
+use onemac_decisions::resolution::VipHolder;
 
-use super::probes::LastProbeTimes;
+use super::probes::DeliveryProbes;
 use super::{Event, World, WorldChange};
 use crate::clock::{Clock, MS, SimTime, nanos};
 use crate::config::on_slowest_clock;
@@ -73,15 +73,13 @@ pub struct Host {
     pub probes_lost: u32,
     /// Time since which the host's replies to clients have been lost.
     pub replies_lost_since: Option<SimTime>,
-    /// Whether the agent knows of a machine that already responds for the VIP.
-    pub(super) vip_in_use: bool,
+    /// The machine that already responds for the VIP, as far as the agent knows.
+    pub(super) vip_holder: VipHolder,
     /// Hosts that are unknown to the agent's socket. It neither sends datagrams to them nor reads datagrams from them.
     pub(super) unknown: Vec<usize>,
     run_files: RunFiles,
-    /// Time of the last delivery probe from each host.
-    pub(super) seen: LastProbeTimes,
-    /// The probe results that were last passed to the agent.
-    pub(super) delivery: Delivery,
+    /// The delivery probes of the current or most recent agent.
+    pub(super) probes: Option<DeliveryProbes>,
     /// Number of active faults that make each service's health check fail.
     pub health_failures: Vec<u32>,
     /// Whether the service interface has no carrier.
@@ -253,8 +251,8 @@ impl World {
         if c.is_earlier_release(host) {
             agent.set_legacy();
         }
+        (h.probes, h.vip_holder) = (Some(DeliveryProbes::new(now, &agent)), VipHolder::default());
         h.node = Some(agent);
-        (h.delivery, h.vip_in_use) = (Delivery::default(), false);
         h.other_config = kind == Incarnation::OtherConfig;
         h.wake = None;
         h.frames_from = 0;

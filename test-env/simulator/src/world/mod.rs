@@ -202,7 +202,6 @@ impl World {
         let mut hosts: Vec<Host> = (0..config.hosts).map(|_| Host::new(&mut rng, config.drift_ppm)).collect();
         for host in &mut hosts {
             host.health_failures = vec![0; config.services.len()];
-            host.seen = vec![Default::default(); config.hosts];
         }
         // Timers fire late on a loaded machine, but always by less than half a heartbeat.
         let late_us = rng.pick(&[500, 3_000, 3_000, 40_000]);

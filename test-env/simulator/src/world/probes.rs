@@ -1,89 +1,115 @@
-//! Simulates which delivery probes arrive, and reports the results to the agents.
+//! Carries the delivery probes between hosts, and drives each agent's delivery monitor.
 
-use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::rc::Rc;
 use std::time::Duration;
 
-use onemac_core::delivery::{Arrival, Delivery, PerVersion};
-use onemac_core::node::Input;
+use onemac_core::delivery::PerVersion;
+use onemac_core::time::Time;
+use onemac_decisions::agent::Agent;
+use onemac_decisions::delivery::{
+    CounterReading, DeliveryMonitor, Evidence, Probe, ProbeConfig, ProbeHistory, TICK_INTERVAL,
+};
 
-use super::{Event, Host, World};
+use super::{Event, World};
 use crate::clock::{MS, SimTime, nanos};
 use crate::config::on_slowest_clock;
-use crate::name::name;
 
-/// Interval at which probes are sent and received probes are read.
-const PROBE_INTERVAL: SimTime = 100 * MS;
+/// Interval at which an agent's event loop wakes up and checks whether its monitor is due.
+const WAKE_INTERVAL: SimTime = 100 * MS;
+/// Number of probes that an agent's sockets can hold.
+const SOCKET_CAPACITY: usize = 128;
+/// The simulated config has only an IPv4 VIP. This one is added for the probes, so that IPv6 can fail on its own.
+const IPV6_VIP: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x53));
 
-/// Time of the last probe from each other host per IP version, or of that host's first report.
-pub(super) type LastProbeTimes = Vec<PerVersion<SimTime>>;
+/// An agent's delivery monitor and the I/O around it.
+pub(super) struct DeliveryProbes {
+    monitor: DeliveryMonitor,
+    socket: Vec<Rc<Probe>>,
+    /// The counter reading that the kernel returns by the next tick.
+    counters: Option<CounterReading>,
+    is_tap_open: bool,
+}
+
+impl DeliveryProbes {
+    pub(super) fn new(now: Time, agent: &Agent) -> Self {
+        let monitor = DeliveryMonitor::new(now, probe_config(agent));
+        DeliveryProbes { monitor, socket: Vec::new(), counters: None, is_tap_open: false }
+    }
+}
+
+fn probe_config(agent: &Agent) -> ProbeConfig {
+    let mut config = ProbeConfig::new(agent.configs.active(), 1);
+    config.vips.push(IPV6_VIP);
+    config
+}
 
 impl World {
-    /// Returns how long a host must receive no probes before it reports a delivery failure.
+    /// Returns how long a host may take to report a delivery failure. The last probe may be read one tick after it
+    /// arrives, and the timeout is only checked once per tick.
     pub fn delivery_timeout(&self) -> SimTime {
-        on_slowest_clock(self.config.timing.lease.max(Duration::from_millis(800)))
+        let history = ProbeHistory::new(Time::default(), self.hosts.len(), 2, self.config.timing.lease);
+        on_slowest_clock(history.silence_timeout() + TICK_INTERVAL * 2)
     }
 
     pub(super) fn probes(&mut self) {
-        self.schedule(self.now + PROBE_INTERVAL, Event::Probes);
-        for to in 0..self.hosts.len() {
-            for from in (0..self.hosts.len()).filter(|from| *from != to) {
-                self.probe(from, to);
-            }
-            self.update_targets(to);
-            if self.hosts[to].is_running(self.now) {
-                let sight = self.delivery(to);
-                if sight != self.hosts[to].delivery {
-                    self.hosts[to].delivery = sight.clone();
-                    self.feed(to, Input::Delivery(sight));
-                }
+        self.schedule(self.now + WAKE_INTERVAL, Event::Probes);
+        for host in 0..self.hosts.len() {
+            self.update_targets(host);
+            if self.hosts[host].is_running(self.now) {
+                self.tick_delivery_monitor(host);
             }
         }
     }
 
-    fn probe(&mut self, from: usize, to: usize) {
-        let (now, sender, receiver) = (self.now, &self.hosts[from], &self.hosts[to]);
-        let hears = || receiver.node.as_ref().is_some_and(|node| node.is_peer_alive(&name(from)));
-        let leaves =
-            sender.is_running(now) && sender.cannot_send == 0 && sender.probes_lost == 0 && !sender.unplugged;
-        let comes = |by: &Host| leaves && sender.replies_lost_since.is_none() && by.receives_client_traffic();
-        let (v4, v6) = (comes(receiver), comes(receiver) && receiver.no_ipv6_delivery == 0);
-        let (v4, v6) = if v4 && v6 || !hears() { (true, true) } else { (v4, v6) };
-        let seen = &mut self.hosts[to].seen[from];
-        if v4 {
-            seen.v4 = now;
+    fn tick_delivery_monitor(&mut self, host: usize) {
+        let h = &mut self.hosts[host];
+        let (now, v4) = (h.clock.read(self.now), h.receives_client_traffic());
+        let clients = PerVersion { v4, v6: v4 && h.no_ipv6_delivery == 0 };
+        let (Some(agent), Some(probes)) = (&h.node, &mut h.probes) else { return };
+        let DeliveryProbes { monitor, socket, counters, is_tap_open } = probes;
+        if now < monitor.next_deadline() {
+            return;
         }
-        if v6 {
-            seen.v6 = now;
-        }
-    }
-
-    fn delivery(&self, host: usize) -> Delivery {
-        let h = &self.hosts[host];
-        let is_missed = |at: SimTime| self.now - at >= self.delivery_timeout();
-        // If the router replies to other hosts but not to this one, this host reports all probes as dropped locally.
-        if h.node.as_ref().is_some_and(|agent| agent.reachability.is_cut_off(h.clock.read(self.now), false)) {
-            let others = (0..self.hosts.len()).filter(|other| *other != host);
-            let missing = others.map(|other| (name(other), PerVersion { v4: true, v6: true })).collect();
-            return Delivery { missing, arrival: Arrival::Dropped };
-        }
-        let mut missing = BTreeMap::new();
-        for (other, seen) in h.seen.iter().enumerate().filter(|(other, _)| *other != host) {
-            let missed = PerVersion { v4: is_missed(seen.v4), v6: is_missed(seen.v6) };
-            if missed != PerVersion::default() {
-                missing.insert(name(other), missed);
-            }
-        }
-        // If only two hosts are left and one misses the other's probes, both watch for client frames.
-        let hears = |other: &usize| h.node.as_ref().is_some_and(|node| node.is_peer_alive(&name(*other)));
-        let alone = || (0..self.hosts.len()).filter(hears).count() == 1;
-        let in_doubt =
-            !missing.is_empty() || h.node.as_ref().is_some_and(|node| node.peer_misses_our_probes());
-        let arrival = match (in_doubt && alone(), h.receives_client_traffic()) {
-            (false, _) => Arrival::Unknown,
-            (true, true) => Arrival::Clients,
-            (true, false) => Arrival::Nothing,
+        monitor.reconfigure(now, probe_config(agent));
+        monitor.begin_tick(now, agent, true);
+        socket.drain(..).for_each(|probe| monitor.record(now, agent, &probe));
+        let round = monitor.poll_round(now, agent);
+        let wanted = monitor.wanted_evidence(now, agent);
+        let was_tap_open = std::mem::replace(is_tap_open, wanted.client_frames);
+        // The simulated faults drop probes before they reach the host, so its counters see none of them.
+        let reading = wanted.counters.then(|| CounterReading { at: now, ..CounterReading::default() });
+        let evidence = Evidence {
+            counters: std::mem::replace(counters, reading).filter(|_| wanted.counters),
+            client_frames: is_tap_open.then(|| if was_tap_open { clients } else { PerVersion::default() }),
+            cannot_serve: PerVersion { v4: agent.reachability.is_cut_off(now, false), v6: false },
         };
-        Delivery { missing, arrival }
+        let input = monitor.assess(now, &evidence);
+        round.into_iter().flat_map(|round| round.probes).for_each(|probe| self.flood(host, &Rc::new(probe)));
+        if let Some(input) = input {
+            self.feed(host, input);
+        }
+    }
+
+    /// Delivers a probe to every other host that client traffic of its IP version reaches.
+    fn flood(&mut self, from: usize, probe: &Rc<Probe>) {
+        let sender = &self.hosts[from];
+        if sender.cannot_send + sender.probes_lost > 0
+            || sender.unplugged
+            || sender.replies_lost_since.is_some()
+        {
+            return;
+        }
+        for (to, receiver) in self.hosts.iter_mut().enumerate() {
+            let arrives = to != from
+                && receiver.receives_client_traffic()
+                && !(probe.v6 && receiver.no_ipv6_delivery > 0);
+            if let Some(probes) =
+                receiver.probes.as_mut().filter(|it| arrives && it.socket.len() < SOCKET_CAPACITY)
+            {
+                probes.socket.push(Rc::clone(probe));
+            }
+        }
     }
 
     /// Returns whether a host is held down, because it reports a delivery failure or has not been free of faults for

@@ -7,9 +7,9 @@ use onemac_config::ClusterConfig;
 use onemac_core::delivery::IpVersion;
 use onemac_core::node::{HoldReason, HostStatus, Node, Status};
 use onemac_core::probe_results::{Fault, ForeignHost, ProbeResults};
+use onemac_decisions::resolution::select_proxy;
 use onemac_rules::MacAddr;
 
-use super::proxy::select_proxy;
 use crate::control::messages::Problem;
 use crate::observe::conditions::codes;
 

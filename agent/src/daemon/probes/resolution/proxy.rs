@@ -4,7 +4,6 @@
 //! frame's source. If this happens on one host's port, another host replies on its behalf. The replies are identical,
 //! so duplicates are harmless.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use onemac_rules::MacAddr;
@@ -19,17 +18,7 @@ pub struct ReplyProxy {
     requests: Option<PacketSocket>,
 }
 
-/// Selects the proxy: the first serving host, in name order, whose replies get through.
-pub fn select_proxy<'a>(serving: &[&'a str], mute: &BTreeSet<&str>) -> Option<&'a str> {
-    serving.iter().copied().filter(|host| !mute.contains(*host)).min()
-}
-
 impl ReplyProxy {
-    /// Returns whether this host is acting as the proxy.
-    pub fn is_active(&self) -> bool {
-        self.requests.is_some()
-    }
-
     /// If this host is the proxy, replies to the clients of hosts whose replies are blocked.
     pub fn update(
         &mut self,
@@ -53,17 +42,5 @@ impl ReplyProxy {
                 );
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn selects_first_unblocked_host_as_proxy() {
-        let serving = ["h3", "h1", "h2"];
-        assert_eq!(select_proxy(&serving, &["h1"].into()), Some("h2"));
-        assert_eq!(select_proxy(&serving, &["h1", "h2", "h3"].into()), None);
     }
 }

@@ -1,0 +1,242 @@
+//! Decides whether client traffic reaches this host, based on the delivery probes that the hosts send each other.
+//!
+//! [`DeliveryMonitor`] schedules this host's probes, records those of its peers, and tells the core whose probes are
+//! missing and how far they get. On each tick, the driver calls these methods in order:
+//!
+//! 1. [`DeliveryMonitor::begin_tick`];
+//! 2. [`DeliveryMonitor::record`] for each probe that has arrived;
+//! 3. [`DeliveryMonitor::poll_round`], and sends a probe of each IP version if a round is due;
+//! 4. [`DeliveryMonitor::wanted_evidence`], and collects that evidence;
+//! 5. [`DeliveryMonitor::assess`], and passes the result to the core.
+
+mod evidence;
+mod history;
+pub mod return_path;
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use onemac_config::ClusterConfig;
+use onemac_core::delivery::{Arrival, Delivery, IpVersion, PerVersion};
+use onemac_core::node::{Input, Node};
+use onemac_core::time::Time;
+use serde::{Deserialize, Serialize};
+
+use self::evidence::ClientFrames;
+pub use self::evidence::{CounterReading, Evidence, ProbeAges, WantedEvidence};
+pub use self::history::{Loss, ProbeHistory};
+use crate::agent::Agent;
+
+/// Interval at which received probes are read.
+pub const TICK_INTERVAL: Duration = Duration::from_millis(200);
+/// Every Nth probe is padded to the interface's MTU, since replies to clients can be that large. If only large frames
+/// are dropped, this shows up as partial loss ([`Loss`]) rather than as a total failure.
+const LARGE_EVERY: u32 = 4;
+
+/// Content of a probe.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Probe {
+    /// Name of the sender.
+    pub host: String,
+    /// Incarnation of the sender.
+    pub incarnation: u64,
+    /// Send time in milliseconds, according to the sender's clock.
+    pub sent_ms: u64,
+    /// Whether the probe was sent to an IPv6 address.
+    pub v6: bool,
+    /// Sequence number, starting at 1 for each agent run and IP version. It is encoded after the other fields so that
+    /// earlier releases ignore it. Probes from those releases have no sequence number.
+    #[serde(skip)]
+    pub number: Option<u32>,
+}
+
+/// The probes to send now.
+#[derive(Debug)]
+pub struct Round {
+    /// One probe for each IP version of the VIPs.
+    pub probes: Vec<Probe>,
+    /// Whether the frames must be padded to the interface's MTU.
+    pub is_large: bool,
+}
+
+/// The configuration values that probes depend on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProbeConfig {
+    /// The VIPs. Probes are sent to the first one of each IP version.
+    pub vips: Vec<IpAddr>,
+    /// The UDP port that probes are sent to.
+    pub port: u16,
+    /// The heartbeat interval.
+    pub heartbeat: Duration,
+    hosts: usize,
+    lease: Duration,
+}
+
+impl ProbeConfig {
+    /// Extracts the values from a configuration.
+    pub fn new(config: &ClusterConfig, port: u16) -> Self {
+        ProbeConfig {
+            vips: config.vips.clone(),
+            port,
+            heartbeat: config.timing.heartbeat,
+            hosts: config.hosts.len(),
+            lease: config.timing.lease,
+        }
+    }
+
+    fn new_history(&self, now: Time) -> ProbeHistory {
+        ProbeHistory::new(now, self.hosts, versions(&self.vips).len(), self.lease)
+    }
+}
+
+/// Returns the IP version of an address.
+pub fn version_of(address: &IpAddr) -> IpVersion {
+    if address.is_ipv4() { IpVersion::V4 } else { IpVersion::V6 }
+}
+
+/// Returns the IP versions used by the VIPs.
+pub fn versions(vips: &[IpAddr]) -> Vec<IpVersion> {
+    let has = |version: &IpVersion| vips.iter().any(|vip| version_of(vip) == *version);
+    IpVersion::BOTH.into_iter().filter(has).collect()
+}
+
+/// Schedules this host's probes and interprets those of its peers.
+#[derive(Debug)]
+pub struct DeliveryMonitor {
+    config: ProbeConfig,
+    history: ProbeHistory,
+    client_frames: ClientFrames,
+    next_tick: Time,
+    next_round: Time,
+    /// Number of probe rounds sent so far.
+    rounds: u32,
+    reported: Delivery,
+}
+
+impl DeliveryMonitor {
+    /// Creates the initial state, before any probe has been sent.
+    pub fn new(now: Time, config: ProbeConfig) -> Self {
+        DeliveryMonitor {
+            history: config.new_history(now),
+            config,
+            client_frames: ClientFrames::default(),
+            next_tick: now,
+            next_round: now,
+            rounds: 0,
+            reported: Delivery::default(),
+        }
+    }
+
+    /// Returns the configuration in use.
+    pub fn config(&self) -> &ProbeConfig {
+        &self.config
+    }
+
+    /// Returns the history of received probes.
+    pub fn history(&self) -> &ProbeHistory {
+        &self.history
+    }
+
+    /// Returns when the next tick is due.
+    pub fn next_deadline(&self) -> Time {
+        self.next_tick
+    }
+
+    /// Switches to a new configuration, and returns whether it differs from the previous one.
+    pub fn reconfigure(&mut self, now: Time, config: ProbeConfig) -> bool {
+        let has_changed = config != self.config;
+        if has_changed {
+            (self.history, self.config) = (config.new_history(now), config);
+        }
+        has_changed
+    }
+
+    /// Starts a tick, which must be due.
+    pub fn begin_tick(&mut self, now: Time, agent: &Agent, is_path_up: bool) {
+        self.next_tick = now + TICK_INTERVAL;
+        // No probes can arrive while the packet path is down. Reset the history so that this is not treated as a
+        // delivery failure after the path is repaired.
+        if !is_path_up && !agent.has_delivery_failure() {
+            self.history = self.config.new_history(now);
+        }
+        let hosts = agent.configs.active().hosts.iter().map(|host| host.name.as_str());
+        let alive: Vec<&str> = hosts.filter(|host| agent.is_peer_alive(host)).collect();
+        self.history.set_live_hosts(now, &alive);
+    }
+
+    /// Records an authenticated probe.
+    pub fn record(&mut self, now: Time, node: &Node, probe: &Probe) {
+        self.history.record(now, probe, node.live_report(&probe.host).map(|report| report.stamp.incarnation));
+    }
+
+    /// Returns the probes to send, if a round is due.
+    pub fn poll_round(&mut self, now: Time, agent: &Agent) -> Option<Round> {
+        if now < self.next_round {
+            return None;
+        }
+        // Do not send extra probes to catch up on missed rounds.
+        let interval = self.history.interval;
+        self.next_round = (self.next_round + interval).max(now + interval / 2);
+        self.rounds = self.rounds.wrapping_add(1);
+        let probe = |version| Probe {
+            host: agent.configs.me.name.clone(),
+            incarnation: agent.incarnation(),
+            sent_ms: now.0 / 1_000_000,
+            v6: version == IpVersion::V6,
+            number: Some(self.rounds),
+        };
+        let probes = versions(&self.config.vips).into_iter().map(probe).collect();
+        Some(Round { probes, is_large: self.rounds.is_multiple_of(LARGE_EVERY) })
+    }
+
+    /// Returns the evidence that [`Self::assess`] needs. Collecting it slows down client traffic, so it is only wanted
+    /// while probes are missing.
+    pub fn wanted_evidence(&self, now: Time, node: &Node) -> WantedEvidence {
+        let (history, versions) = (&self.history, versions(&self.config.vips));
+        let peers = history.live_hosts().count();
+        let is_missing = versions.iter().any(|version| history.all_missing(now, *version));
+        let silence = now.since(versions.iter().map(|version| history.newest(*version)).min().unwrap_or(now));
+        let is_silent = peers > 0 && silence >= history.silence_timeout() - self.config.lease / 2;
+        // Starting and stopping a trace each take a transaction, so wait until probes are definitely overdue.
+        let is_overdue = is_silent && silence >= history.interval + TICK_INTERVAL * 2;
+        WantedEvidence {
+            counters: is_silent || is_missing,
+            trace: is_overdue || is_missing,
+            // With only two hosts, client frames are the only way to determine which one is unreachable.
+            client_frames: peers == 1 && (is_silent || is_missing || node.peer_misses_our_probes()),
+        }
+    }
+
+    /// Returns an input for the core if the assessment has changed.
+    pub fn assess(&mut self, now: Time, evidence: &Evidence) -> Option<Input> {
+        let versions = versions(&self.config.vips);
+        self.client_frames.update(now, evidence.client_frames);
+        let arrival = self.arrival(now, &versions, evidence)?;
+        let mut delivery = Delivery { missing: self.history.missing_hosts(now, &versions), arrival };
+        // A host that cannot reply to clients reports the same as one that drops their requests.
+        for version in versions.into_iter().filter(|version| *evidence.cannot_serve.get(*version)) {
+            for host in self.history.live_hosts() {
+                *delivery.missing.entry(host.into()).or_default().get_mut(version) = true;
+            }
+            delivery.arrival = Arrival::Dropped;
+        }
+        (delivery != self.reported).then(|| {
+            self.reported = delivery.clone();
+            Input::Delivery(delivery)
+        })
+    }
+
+    /// Returns how far the missing probes get, or `None` until that is known.
+    fn arrival(&self, now: Time, versions: &[IpVersion], evidence: &Evidence) -> Option<Arrival> {
+        let by_frames = self.client_frames.arrival(now, PerVersion { v4: true, v6: true });
+        let missing = versions.iter().filter(|version| self.history.all_missing(now, **version));
+        let locate = |version: &IpVersion| evidence.counters?.locate_loss(&self.history, *version, by_frames);
+        let losses: Vec<Arrival> = missing.map(locate).collect::<Option<_>>()?;
+        let worst = losses.into_iter().min_by_key(|arrival| match arrival {
+            Arrival::Dropped => 0,
+            Arrival::Unknown | Arrival::Nothing | Arrival::Clients => 1,
+            Arrival::Filtered => 2,
+        });
+        Some(worst.unwrap_or(by_frames))
+    }
+}

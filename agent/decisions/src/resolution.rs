@@ -1,0 +1,307 @@
+//! Checks that clients can resolve the VIPs, by sending the same ARP requests and neighbour solicitations as a client.
+//! This reveals which machines answer for the VIPs and whose replies get through. The results are shared with all
+//! hosts.
+//!
+//! One host sends requests on behalf of the cluster, and each serving host periodically sends an unsolicited reply.
+//! Each host therefore sends and receives about ten packets per second for this, regardless of cluster size.
+
+mod holder;
+mod peers;
+mod proofs;
+mod reply_tracker;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use onemac_core::delivery::{IpVersion, PerVersion};
+use onemac_core::node::{Input, LARGE_CLUSTER};
+use onemac_core::probe_results::{Fault, ForeignHost, ProbeResults};
+use onemac_core::time::Time;
+
+pub use self::holder::VipHolder;
+pub use self::peers::{LocalState, select_proxy};
+use self::proofs::Proofs;
+use self::reply_tracker::ReplyTracker;
+use crate::delivery::{version_of, versions};
+
+/// Minimum interval between ticks, and the longer interval used while no replies are missing.
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
+const IDLE_TICK_INTERVAL: Duration = Duration::from_millis(150);
+/// Gap between ticks after which this host is considered to have stalled.
+const STALL_THRESHOLD: Duration = Duration::from_millis(500);
+/// Interval between requests for a VIP of the first and second IP version, and the interval while this host is joining.
+const REQUEST_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
+const JOINING_INTERVAL: Duration = Duration::from_millis(300);
+/// How long a foreign host continues to be reported after its last reply.
+const FOREIGN_HOST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between proofs while a peer is not acknowledging this host, in case ARP is all that the peer receives.
+const URGENT_INTERVAL: Duration = Duration::from_millis(150);
+/// Maximum number of VIPs to probe.
+const ADDRESSES_MAX: usize = 8;
+/// Minimum protocol version of hosts that send proofs.
+const MIN_PROOF_PROTOCOL: u8 = 8;
+
+/// An ARP reply or neighbour advertisement for a VIP, sent by another machine.
+#[derive(Clone, Copy, Debug)]
+pub struct Reply {
+    /// The VIP.
+    pub vip: IpAddr,
+    /// The MAC address that it advertises.
+    pub advertised: [u8; 6],
+    /// The frame's source address.
+    pub sender: [u8; 6],
+    /// Whether the frame was sent to a broadcast or multicast address.
+    pub is_multicast: bool,
+}
+
+/// A frame to send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Transmit {
+    /// The kind of frame.
+    pub kind: FrameKind,
+    /// The address of this host to put in the frame, which may be unspecified.
+    pub source: IpAddr,
+    /// The VIP.
+    pub vip: IpAddr,
+}
+
+/// The kinds of frames that the probes send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FrameKind {
+    /// An ARP request or neighbour solicitation.
+    Request,
+    /// An unsolicited reply, which shows the other hosts that this host's replies get through.
+    Proof,
+}
+
+/// Probe state for one VIP.
+#[derive(Debug, Default)]
+struct VipProbe {
+    tracker: ReplyTracker,
+    /// Owner of the requester's slice, which is expected to reply.
+    owner: Option<String>,
+}
+
+/// State and results of all address resolution probes.
+#[derive(Debug, Default)]
+pub struct ResolutionMonitor {
+    /// The machine that a joining host waits for.
+    pub holder: VipHolder,
+    next_tick: Time,
+    next_proof: PerVersion<Time>,
+    next_urgent_proof: Time,
+    proofs: Proofs,
+    vip_probes: BTreeMap<IpAddr, VipProbe>,
+    /// The last machine outside the cluster that answered for a VIP, and when it did so.
+    foreign_host: Option<(Time, ForeignHost)>,
+    /// The hosts on whose behalf this host replies.
+    proxied: BTreeSet<String>,
+    reported: ProbeResults,
+}
+
+impl ResolutionMonitor {
+    /// Returns when [`Self::tick`] or [`Self::tick_without_socket`] is due.
+    pub fn next_deadline(&self) -> Time {
+        self.next_tick
+    }
+
+    /// Returns the frames to send and the inputs for the core. All received replies must be recorded first.
+    ///
+    /// `is_new_socket` means that replies could not be received until now. `faults` are published with the results.
+    pub fn tick(
+        &mut self,
+        local: &LocalState<'_>,
+        is_new_socket: bool,
+        faults: Vec<Fault>,
+    ) -> (Vec<Transmit>, Vec<Input>) {
+        let now = local.now;
+        if is_new_socket || now.since(self.next_tick) >= STALL_THRESHOLD {
+            self.discard_pending(now);
+            self.holder.resume(now);
+        }
+        let serving = local.serving_hosts();
+        let mut frames = self.poll_requests(local, &serving);
+        frames.extend(self.poll_proofs(local));
+        let results = self.probe_results(local, &serving, faults);
+        self.update_proxy(local, &serving, &results);
+        let is_idle = !local.is_joining()
+            && !self.is_proxy()
+            && self.vip_probes.values().all(|probe| probe.tracker.is_loss_free());
+        self.next_tick = now + if is_idle { IDLE_TICK_INTERVAL } else { TICK_INTERVAL };
+        let mut inputs = Vec::from_iter(self.holder.poll(now, local.is_joining()));
+        if results != self.reported {
+            self.reported = results.clone();
+            inputs.push(Input::ProbeResults(Box::new(results)));
+        }
+        (frames, inputs)
+    }
+
+    /// Replaces [`Self::tick`] while no frames can be sent or received.
+    pub fn tick_without_socket(&mut self, local: &LocalState<'_>, has_carrier: bool) -> Option<Input> {
+        self.next_tick = local.now + TICK_INTERVAL;
+        self.discard_pending(local.now);
+        self.holder.suspend(local.now, has_carrier);
+        self.holder.poll(local.now, local.is_joining())
+    }
+
+    /// Records a reply. Returns the sender's name if it is a proof from a peer.
+    pub fn record_reply<'a>(&mut self, local: &LocalState<'a>, reply: Reply) -> Option<&'a str> {
+        let (config, agent) = (local.config(), local.agent);
+        let peers = || config.hosts.iter().map(|host| host.name.as_str()).filter(|it| *it != local.name());
+        let peer = peers().find(|peer| agent.peer_mac(peer) == Some(reply.sender));
+        let are_all_known = || peers().all(|peer| agent.peer_mac(peer).is_some());
+        // In relay mode, hosts advertise the address that they send from.
+        let expected = if local.is_relay_mode() { reply.sender } else { config.mac.octets() };
+        let is_expected = reply.advertised == expected;
+        let machine = if is_expected { reply.sender } else { reply.advertised };
+        // A machine that advertises a different MAC address takes some of the clients, and is reported. One that
+        // advertises the cluster MAC would cause duplicate replies to all clients.
+        if is_expected {
+            self.holder.record_reply(local.now, machine);
+        }
+        if !is_expected || peer.is_none() && are_all_known() {
+            self.foreign_host =
+                Some((local.now, ForeignHost { address: reply.vip.to_string(), mac: machine }));
+            return None;
+        }
+        let peer = peer?;
+        if reply.is_multicast {
+            self.proofs.record(local.now, peer, version_of(&reply.vip));
+            return Some(peer);
+        }
+        let probe = self.vip_probes.get_mut(&reply.vip)?;
+        if probe.owner.as_ref().is_none_or(|owner| owner == peer) {
+            probe.tracker.record_reply();
+        }
+        None
+    }
+
+    /// Returns whether this host replies on behalf of hosts whose own replies are blocked.
+    pub fn is_proxy(&self) -> bool {
+        !self.proxied.is_empty()
+    }
+
+    /// Returns whether this host must send a proxy reply to a request from this client.
+    pub fn answers_for_owner(&self, local: &LocalState<'_>, client: IpAddr) -> bool {
+        local.owner(client).is_some_and(|owner| self.proxied.contains(owner))
+    }
+
+    /// Discards outstanding requests and resets the proof timers after this host has stalled or lost its link.
+    fn discard_pending(&mut self, now: Time) {
+        self.proofs.reset(now);
+        self.vip_probes.values_mut().for_each(|probe| probe.tracker.discard_pending());
+    }
+
+    /// Returns the requests that are due, if this host is responsible for sending them.
+    fn poll_requests(&mut self, local: &LocalState<'_>, serving: &[&str]) -> Vec<Transmit> {
+        let (config, mut requests) = (local.config(), Vec::new());
+        if !local.is_joining() && serving.iter().min() != Some(&local.name()) {
+            self.vip_probes.clear();
+            return requests;
+        }
+        let first = versions(&config.vips).first().copied();
+        // Every host has to process the requests of all hosts that start at the same time, so slow down in large
+        // clusters.
+        let joining = JOINING_INTERVAL * (config.hosts.len().div_ceil(LARGE_CLUSTER) as u32).min(3);
+        for vip in config.vips.iter().take(ADDRESSES_MAX) {
+            let version = version_of(vip);
+            let Some((source, owner)) = local.request_source(version) else { continue };
+            let probe = self.vip_probes.entry(*vip).or_default();
+            if probe.owner != owner {
+                *probe = VipProbe { owner, ..VipProbe::default() };
+            }
+            let steady = REQUEST_INTERVALS[usize::from(Some(version) != first)];
+            if probe.tracker.poll_request(local.now, if local.is_joining() { joining } else { steady }) {
+                requests.push(Transmit { kind: FrameKind::Request, source, vip: *vip });
+                if probe.owner.is_none() {
+                    // No particular host is expected to reply to this request.
+                    probe.tracker.record_reply();
+                }
+            }
+        }
+        requests
+    }
+
+    /// Returns the proofs that are due.
+    fn poll_proofs(&mut self, local: &LocalState<'_>) -> Vec<Transmit> {
+        let (now, agent, config, mut due) = (local.now, local.agent, local.config(), Vec::new());
+        if !agent.state().is_serving() || config.hosts.len() < 2 || local.is_relay_mode() {
+            return due;
+        }
+        for (index, version) in versions(&config.vips).into_iter().enumerate() {
+            let next = self.next_proof.get_mut(version);
+            let is_urgent = version == IpVersion::V4
+                && now >= self.next_urgent_proof
+                && agent.needs_reachability_probe(now)
+                && agent.unresponsive_peers(now).any(|(_, heard)| now.since(heard) < URGENT_INTERVAL);
+            if is_urgent {
+                self.next_urgent_proof = now + URGENT_INTERVAL;
+            } else if now >= *next {
+                // Keep to the schedule, so that a late tick does not delay subsequent proofs.
+                let interval = proofs::interval(config.hosts.len(), index > 0);
+                *next = (*next + interval).max(now + interval * 3 / 4);
+            } else {
+                continue;
+            }
+            let source = local.addresses.get(version).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+            let vip = config.vips.iter().find(|vip| version_of(vip) == version);
+            due.extend(vip.map(|vip| Transmit { kind: FrameKind::Proof, source, vip: *vip }));
+        }
+        due
+    }
+
+    fn probe_results(
+        &mut self,
+        local: &LocalState<'_>,
+        serving: &[&str],
+        faults: Vec<Fault>,
+    ) -> ProbeResults {
+        let (now, agent, config) = (local.now, local.agent, local.config());
+        let sends_proofs = |host: &&str| {
+            !local.is_relay_mode()
+                && *host != local.name()
+                && agent.protocol_version(host) >= MIN_PROOF_PROTOCOL
+        };
+        let proving: Vec<&str> = serving.iter().copied().filter(sends_proofs).collect();
+        self.proofs.expect(now, &proving);
+        let mut cannot_send: BTreeMap<String, PerVersion<bool>> = BTreeMap::new();
+        for (index, version) in versions(&config.vips).into_iter().enumerate() {
+            let interval = proofs::interval(config.hosts.len(), index > 0);
+            for host in &proving {
+                let ages =
+                    IpVersion::BOTH.into_iter().filter_map(|version| local.probes.age(now, host, version));
+                if self.proofs.are_missing(host, version, interval, ages.min().map(|age| now - age)) {
+                    *cannot_send.entry((*host).into()).or_default().get_mut(version) = true;
+                }
+            }
+        }
+        let silent = self.vip_probes.iter().filter(|(_, probe)| probe.tracker.is_unresponsive());
+        for (vip, owner) in silent.filter_map(|(vip, probe)| Some((vip, probe.owner.clone()?))) {
+            *cannot_send.entry(owner).or_default().get_mut(version_of(vip)) = true;
+        }
+        // Hosts with a different config file are reported separately, and their first report may arrive after their
+        // reply.
+        self.foreign_host
+            .take_if(|(at, it)| now.since(*at) >= FOREIGN_HOST_TIMEOUT || agent.is_unlisted_host_mac(it.mac));
+        let routers = agent.reachability.router_states();
+        ProbeResults {
+            foreign_host: self.foreign_host.as_ref().map(|(_, host)| host.clone()),
+            cannot_send,
+            routers: routers.map(|(address, replies)| (address.to_string(), replies)).collect(),
+            faults,
+        }
+    }
+
+    /// Takes on the hosts whose replies are not reaching part of the network, if this host is the proxy.
+    fn update_proxy(&mut self, local: &LocalState<'_>, serving: &[&str], results: &ProbeResults) {
+        let peers = serving.iter().filter(|host| **host != local.name());
+        let reported = peers.flat_map(|host| &local.agent.probe_results_for(host).cannot_send);
+        let mut blocked: BTreeSet<&str> =
+            reported.chain(&results.cannot_send).map(|(host, _)| host.as_str()).collect();
+        if select_proxy(serving, &blocked) != Some(local.name()) {
+            blocked.clear();
+        }
+        self.proxied = blocked.into_iter().map(str::to_owned).collect();
+    }
+}

@@ -1,0 +1,78 @@
+//! Decides whether a joining host must wait because another machine already answers for a VIP with the cluster MAC.
+
+use std::time::Duration;
+
+use onemac_core::node::Input;
+use onemac_core::time::Time;
+
+/// A machine that answered for a VIP is considered down once its last reply is older than this.
+const TIMEOUT: Duration = Duration::from_millis(1000);
+
+/// The machine, inside or outside the cluster, that answers for a VIP with the cluster MAC.
+#[derive(Debug, Default)]
+pub struct VipHolder {
+    /// When the last reply arrived, and its sender's MAC address.
+    last_reply: Option<(Time, [u8; 6])>,
+    reported: Option<[u8; 6]>,
+}
+
+impl VipHolder {
+    /// Creates the state for a holder that the core already knows about.
+    pub fn known(now: Time, mac: [u8; 6]) -> Self {
+        VipHolder { last_reply: Some((now, mac)), reported: Some(mac) }
+    }
+
+    /// Records a reply.
+    pub fn record_reply(&mut self, now: Time, mac: [u8; 6]) {
+        self.last_reply = Some((now, mac));
+    }
+
+    /// Restarts the timeout after a stall. No requests were sent in the meantime, so the gap is no evidence that the
+    /// holder has stopped responding.
+    pub fn resume(&mut self, now: Time) {
+        self.last_reply = self.reported.map(|mac| (now, mac)).or(self.last_reply);
+    }
+
+    /// Records that no requests can be sent. The holder is kept while the link is down, and forgotten otherwise.
+    pub(super) fn suspend(&mut self, now: Time, has_carrier: bool) {
+        self.last_reply = self.last_reply.filter(|_| !has_carrier).map(|(_, mac)| (now, mac));
+    }
+
+    /// Returns an input for the core if the holder has appeared or disappeared.
+    pub fn poll(&mut self, now: Time, is_joining: bool) -> Option<Input> {
+        let reply = self.last_reply.filter(|(at, _)| is_joining && now.since(*at) < TIMEOUT);
+        // Several machines may reply alternately. Keep reporting the first one to the core.
+        let by = reply.map(|(_, mac)| self.reported.unwrap_or(mac));
+        (std::mem::replace(&mut self.reported, by) != by).then_some(Input::VipProbeReply { by })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAC: [u8; 6] = [2; 6];
+
+    fn at(ms: u64) -> Time {
+        Time::from_millis(ms)
+    }
+
+    #[test]
+    fn holder_is_reported_once_and_expires() {
+        let mut holder = VipHolder::default();
+        holder.record_reply(at(0), MAC);
+        assert_eq!(holder.poll(at(0), true), Some(Input::VipProbeReply { by: Some(MAC) }));
+        holder.record_reply(at(300), [4; 6]);
+        assert_eq!(holder.poll(at(1299), true), None);
+        assert_eq!(holder.poll(at(1300), true), Some(Input::VipProbeReply { by: None }));
+    }
+
+    #[test]
+    fn holder_does_not_expire_during_a_stall_or_while_the_link_is_down() {
+        let mut holder = VipHolder::known(at(0), MAC);
+        holder.resume(at(5000));
+        assert_eq!(holder.poll(at(5000), true), None);
+        holder.suspend(at(9000), false);
+        assert_eq!(holder.poll(at(9000), true), None);
+    }
+}
