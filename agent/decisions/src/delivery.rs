@@ -19,6 +19,7 @@ use std::time::Duration;
 use onemac_config::ClusterConfig;
 use onemac_core::delivery::{Arrival, Delivery, IpVersion, PerVersion};
 use onemac_core::node::{Input, Node};
+use onemac_core::report::Report;
 use onemac_core::time::Time;
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +33,8 @@ pub const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// Every Nth probe is padded to the interface's MTU, since replies to clients can be that large. If only large frames
 /// are dropped, this shows up as partial loss ([`Loss`]) rather than as a total failure.
 const LARGE_EVERY: u32 = 4;
+/// The first protocol version whose hosts only count client frames of the IP version whose probes are missing.
+const PER_VERSION_PROTOCOL: u8 = 9;
 
 /// Content of a probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -208,10 +211,10 @@ impl DeliveryMonitor {
     }
 
     /// Returns an input for the core if the assessment has changed.
-    pub fn assess(&mut self, now: Time, evidence: &Evidence) -> Option<Input> {
+    pub fn assess(&mut self, now: Time, node: &Node, evidence: &Evidence) -> Option<Input> {
         let versions = versions(&self.config.vips);
         self.client_frames.update(now, evidence.client_frames);
-        let arrival = self.arrival(now, &versions, evidence)?;
+        let arrival = self.arrival(now, node, &versions, evidence)?;
         let mut delivery = Delivery { missing: self.history.missing_hosts(now, &versions), arrival };
         // A host that cannot reply to clients reports the same as one that drops their requests.
         for version in versions.into_iter().filter(|version| *evidence.cannot_serve.get(*version)) {
@@ -227,8 +230,14 @@ impl DeliveryMonitor {
     }
 
     /// Returns how far the missing probes get, or `None` until that is known.
-    fn arrival(&self, now: Time, versions: &[IpVersion], evidence: &Evidence) -> Option<Arrival> {
-        let by_frames = self.client_frames.arrival(now, PerVersion { v4: true, v6: true });
+    fn arrival(
+        &self,
+        now: Time,
+        node: &Node,
+        versions: &[IpVersion],
+        evidence: &Evidence,
+    ) -> Option<Arrival> {
+        let by_frames = self.client_frames.arrival(now, self.affected_versions(now, node));
         let missing = versions.iter().filter(|version| self.history.all_missing(now, **version));
         let locate = |version: &IpVersion| evidence.counters?.locate_loss(&self.history, *version, by_frames);
         let losses: Vec<Arrival> = missing.map(locate).collect::<Option<_>>()?;
@@ -238,5 +247,20 @@ impl DeliveryMonitor {
             Arrival::Filtered => 2,
         });
         Some(worst.unwrap_or(by_frames))
+    }
+
+    /// Returns the IP versions whose client frames show which of two hosts is unreachable. If only the probes of one
+    /// version are missing, in either direction, the clients of the other version say nothing about that.
+    fn affected_versions(&self, now: Time, node: &Node) -> PerVersion<bool> {
+        let peer =
+            self.history.live_hosts().next().filter(|it| node.protocol_version(it) >= PER_VERSION_PROTOCOL);
+        let report = peer.and_then(|peer| node.live_report(peer));
+        let [v4, v6] = IpVersion::BOTH.map(|version| {
+            let is_missed_by_peer = |it: &Report| it.delivery.missing.values().any(|of| *of.get(version));
+            versions(&self.config.vips).contains(&version)
+                && report
+                    .is_some_and(|report| self.history.all_missing(now, version) || is_missed_by_peer(report))
+        });
+        PerVersion { v4: v4 || !v6, v6: v6 || !v4 }
     }
 }

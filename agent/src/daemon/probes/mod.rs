@@ -138,7 +138,7 @@ impl Probes {
             client_frames: self.tap.poll(wanted.client_frames, path, config.mac.octets()),
             cannot_serve: PerVersion { v4, v6 },
         };
-        self.monitor.assess(now, &evidence)
+        self.monitor.assess(now, agent, &evidence)
     }
 
     fn send(&self, socket: &PacketSocket, round: &Round, context: &Context, node: &Node, path: &PathState) {

@@ -84,7 +84,7 @@ impl World {
             client_frames: is_tap_open.then(|| if was_tap_open { clients } else { PerVersion::default() }),
             cannot_serve: PerVersion { v4: agent.reachability.is_cut_off(now, false), v6: false },
         };
-        let input = monitor.assess(now, &evidence);
+        let input = monitor.assess(now, agent, &evidence);
         round.into_iter().flat_map(|round| round.probes).for_each(|probe| self.flood(host, &Rc::new(probe)));
         if let Some(input) = input {
             self.feed(host, input);

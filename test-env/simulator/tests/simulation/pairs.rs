@@ -42,6 +42,15 @@ fn failover_takes_one_expiry_behind_any_router() {
 }
 
 #[test]
+fn host_that_loses_only_ipv6_hands_over() {
+    for config in pairs(&ROUTERS) {
+        let mut world = converged_cluster(&config);
+        world.inject_fault(Fault::NoIpv6Delivery { host: 0, ms: FOREVER });
+        assert_owned_within(&mut world, 3000, [0, 16]);
+    }
+}
+
+#[test]
 fn survivor_serves_when_peer_and_only_neighbour_fail_together() {
     for config in pairs(&[Router::None]) {
         let mut world = converged_cluster(&config);
