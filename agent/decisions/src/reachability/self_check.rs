@@ -88,6 +88,10 @@ impl SelfCheck {
             witness.should_reply = best.should_reply;
         }
         self.peers = peers;
+        // A rate-limited router never passes a burst, but replies to every regular probe. A lossy link does not.
+        if self.regular_replies >= 3 && self.is_peer_silent_for(now, timing.expiry() * 2) {
+            self.record_burst_result(true);
+        }
     }
 
     /// Records that the peers are responsive, and returns whether the check is over. A host that loses most frames
@@ -159,7 +163,7 @@ impl SelfCheck {
 
     /// Whether this host's network path works well enough to serve; `None` if that is unknown.
     pub fn verdict(&self, now: Time, timing: &Timing) -> Option<bool> {
-        let peer_is_silent_for = |time| self.peers.last_heard.is_none_or(|heard| now.since(heard) >= time);
+        let peer_is_silent_for = |time| self.is_peer_silent_for(now, time);
         if self.suspended.is_some() {
             None
         } else if self.passed == Some(true) {
@@ -171,6 +175,10 @@ impl SelfCheck {
         } else {
             (self.has_clients && !self.wants_burst && peer_is_silent_for(timing.expiry() * 2)).then_some(true)
         }
+    }
+
+    fn is_peer_silent_for(&self, now: Time, time: Duration) -> bool {
+        self.peers.last_heard.is_none_or(|heard| now.since(heard) >= time)
     }
 
     fn has_heard_peer(&self) -> bool {
