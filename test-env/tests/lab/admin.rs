@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::dns::{Prober, Watch};
+use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::tcp::{ConnectionPool, Load};
-use onemac_test_env::{AgentOptions, ClusterConfig, Host, Lab, Plan, owned_slices, run};
+use onemac_test_env::{AgentOptions, ClusterConfig, Host, Lab, Plan, ensure_on_time, owned_slices, run};
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -83,7 +84,7 @@ fn ensure_served(watch: Watch, what: &str, gap: Duration) -> Result<()> {
     let log = watch.stop()?;
     log.ensure_no_duplicates(what)?;
     let (silence, client) = log.longest_outage(from, Instant::now()).context("nobody asked")?;
-    ensure!(
+    ensure_on_time!(
         silence < gap || log.lost() == 0,
         "{what}: {client} waited for {silence:?}; {} of {} lost",
         log.lost(),
@@ -95,6 +96,10 @@ fn ensure_served(watch: Watch, what: &str, gap: Duration) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn host_with_stale_config_waits() -> Result<()> {
+    retry_on_disturbance(starts_with_stale_config)
+}
+
+fn starts_with_stale_config() -> Result<()> {
     let lab = start_cluster(3)?;
     let third = lab.host(3);
     ensure!(third.stop_agent()?.success());
@@ -337,6 +342,10 @@ fn concurrent_drains_and_reload_cause_no_outage() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn host_local_settings_may_differ() -> Result<()> {
+    retry_on_disturbance(changes_host_local_settings)
+}
+
+fn changes_host_local_settings() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease(RESTART_LEASE))?;
     lab.start_nameservers()?;
     let own = "metrics: { listen: \"127.0.0.1:9946\" }\n";
@@ -367,6 +376,7 @@ fn host_local_settings_may_differ() -> Result<()> {
     ensure!(lab.host(3).stop_agent()?.success());
     lab.host(3).start_agent()?;
     wait_for(&lab, "h3 to be back", heavier)?;
-    ensure!(lab.host(1).incarnation()? == lives[0] && lab.host(2).incarnation()? == lives[1]);
+    let kept = lab.host(1).incarnation()? == lives[0] && lab.host(2).incarnation()? == lives[1];
+    ensure_on_time!(kept, "h1 or h2 has lost its lease");
     ensure_served(watch, "changes of one host's own keys", Duration::from_secs(1))
 }

@@ -11,7 +11,7 @@ use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::moves::{Kind, Operation, Script};
 use onemac_test_env::tcp::trial::{self, FailoverReport, Traffic};
 use onemac_test_env::tcp::{ConnectionPool, Load};
-use onemac_test_env::{Lab, Plan, addr};
+use onemac_test_env::{Lab, Plan, addr, ensure_on_time};
 use parking_lot::Mutex;
 
 /// Ensures that only one cluster runs at a time. Otherwise, CPU starvation would look like packet loss.
@@ -111,15 +111,19 @@ fn connections_chain_exists_only_while_needed() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn drain_resume_weight_and_reload_lose_no_query() -> Result<()> {
+    retry_on_disturbance(operations_lose_no_query)
+}
+
+fn operations_lose_no_query() -> Result<()> {
     let _alone = ALONE.lock();
     let script = Script::random(2, 3, 6, &[Kind::Drain, Kind::Resume, Kind::Weight, Kind::Reload]);
     let calm = |counts: Counts| {
-        ensure!(counts.lost == 0, "without any move: {counts}");
+        ensure_on_time!(counts.lost == 0, "without any move: {counts}");
         Ok(())
     };
     trial::run_queries(&plan_with_long_lease(3), &script, 1000, calm, |row| {
         eprintln!("{}: {}", row.done.operation, row.counts);
-        ensure!(row.counts.lost == 0, "{}: {}", row.done.operation, row.counts);
+        ensure_on_time!(row.counts.lost == 0, "{}: {}", row.done.operation, row.counts);
         Ok(())
     })
 }

@@ -8,11 +8,16 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::Dnsperf;
-use onemac_test_env::{Capture, Lab, Plan, addr, frames};
+use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::{Capture, Lab, Plan, addr, ensure_on_time, frames};
 
 #[test]
 #[ignore = "needs root"]
 fn dnsperf_uses_many_addresses_and_counts_losses() -> Result<()> {
+    retry_on_disturbance(counts_queries_and_losses)
+}
+
+fn counts_queries_and_losses() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
     // No agent runs here. The VIPs are assigned to the host directly.
@@ -27,7 +32,8 @@ fn dnsperf_uses_many_addresses_and_counts_losses() -> Result<()> {
     sleep(Duration::from_secs(1));
     let calm = perf.stop()?;
     eprintln!("undisturbed: {calm}");
-    ensure!(calm.lost == 0 && calm.good == calm.completed && calm.completed > 500, "{calm}");
+    ensure!(calm.good == calm.completed, "{calm}");
+    ensure_on_time!(calm.lost == 0 && calm.completed > 500, "{calm}");
     let asked = tap.stop()?;
     let clients: BTreeSet<IpAddr> = asked
         .iter()

@@ -9,8 +9,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::dns::Prober;
+use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::{
-    AgentOptions, Direction, Host, Lab, Plan, TrafficClass, addr, has_warning, owned_slices,
+    AgentOptions, Direction, Host, Lab, Plan, TrafficClass, addr, ensure_on_time, has_warning, owned_slices,
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -81,6 +82,10 @@ fn incarnations(hosts: &[Host]) -> Result<Vec<u64>> {
 #[test]
 #[ignore = "needs root"]
 fn foreign_cluster_with_same_host_names_is_harmless() -> Result<()> {
+    retry_on_disturbance(serves_beside_foreign_cluster)
+}
+
+fn serves_beside_foreign_cluster() -> Result<()> {
     for secret in [None, Some(OTHER_SECRET)] {
         let beside = TwoClusters::start(vec![OTHER_VIP.into()], secret)?;
         let lab = &beside.lab;
@@ -92,8 +97,13 @@ fn foreign_cluster_with_same_host_names_is_harmless() -> Result<()> {
         sleep(Duration::from_secs(3));
         let log = watch.stop()?;
         log.ensure_no_duplicates("beside another cluster")?;
-        ensure!(log.lost() * 100 <= log.queries(), "{} of {} queries were lost", log.lost(), log.queries());
-        ensure!(incarnations(ours)? == before, "a host has begun anew");
+        ensure_on_time!(
+            log.lost() * 100 <= log.queries(),
+            "{} of {} queries were lost",
+            log.lost(),
+            log.queries()
+        );
+        ensure_on_time!(incarnations(ours)? == before, "a host has begun anew");
 
         // One host fails and the other one's agent is restarted. It must not wait for the foreign cluster.
         ours[1].kill_agent();
@@ -109,6 +119,10 @@ fn foreign_cluster_with_same_host_names_is_harmless() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn new_cluster_waits_while_vip_is_in_use() -> Result<()> {
+    retry_on_disturbance(replaces_old_cluster)
+}
+
+fn replaces_old_cluster() -> Result<()> {
     let beside = TwoClusters::start(vec![addr::VIP4.into(), addr::VIP6.into()], Some(OTHER_SECRET))?;
     let lab = &beside.lab;
     let (old, new) = lab.hosts().split_at(2);
@@ -132,7 +146,12 @@ fn new_cluster_waits_while_vip_is_in_use() -> Result<()> {
     }
     let log = watch.stop()?;
     log.ensure_no_duplicates("while two clusters have the address")?;
-    ensure!(log.lost() * 100 <= log.queries(), "{} of {} queries were lost", log.lost(), log.queries());
+    ensure_on_time!(
+        log.lost() * 100 <= log.queries(),
+        "{} of {} queries were lost",
+        log.lost(),
+        log.queries()
+    );
     for host in old {
         ensure!(host.stop_agent()?.success());
     }

@@ -6,7 +6,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::{Log, Prober};
 use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::{Delay, Direction, Lab, Plan, SlowLink, TrafficClass, has_warning, owned_slices};
+use onemac_test_env::{
+    Delay, Direction, Lab, Plan, SlowLink, TrafficClass, ensure_on_time, has_warning, owned_slices,
+};
 
 const EVERY: Duration = Duration::from_millis(100);
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -29,6 +31,10 @@ fn wait_all_owned_by(lab: &Lab, hosts: &[usize]) -> Result<()> {
 /// Drops frames on the switch using the given nft rules. The hosts in `spared` must take over all clients and keep
 /// their incarnations.
 fn ensure_spared_hosts_take_over(hosts: u8, rules: impl Fn(&Lab) -> String, spared: &[usize]) -> Result<()> {
+    retry_on_disturbance(|| spared_hosts_take_over(hosts, &rules, spared))
+}
+
+fn spared_hosts_take_over(hosts: u8, rules: impl Fn(&Lab) -> String, spared: &[usize]) -> Result<()> {
     // A long lease, since the test machine may pause for a second or two.
     let lab = Lab::build(&Plan::hosts(hosts).lease("3s"))?;
     // Peers that are already in the neighbour cache when an agent starts must not be mistaken for machines outside the
@@ -56,7 +62,11 @@ fn ensure_spared_hosts_take_over(hosts: u8, rules: impl Fn(&Lab) -> String, spar
     sleep(Duration::from_secs(8));
     wait_all_owned_by(&lab, spared)?;
     Prober::new(lab.clients(), 100, 100).udp()?.ensure_answered_once("while the wire is bad")?;
-    ensure!(incarnations()? == before, "it cost others their leases:\n{}", lab.host(spared[0]).agent_log(30));
+    ensure_on_time!(
+        incarnations()? == before,
+        "it cost others their leases:\n{}",
+        lab.host(spared[0]).agent_log(30)
+    );
     lab.switch().netns().run("nft", &["delete table bridge poor"])?;
     lab.wait_settled()?;
     sleep(EVERY * 5);
@@ -134,11 +144,7 @@ fn queries_during_fault(
     lab.wait_until("the others' clients are answered", PATIENCE, || {
         innocent.udp()?.ensure_answered_once("").map(|()| true)
     })?;
-    onemac_test_env::ensure_on_time!(
-        incarnations() == before,
-        "it cost others their leases:\n{}",
-        lab.host(1).agent_log(30)
-    );
+    ensure_on_time!(incarnations() == before, "it cost others their leases:\n{}", lab.host(1).agent_log(30));
     repair()?;
     lab.settles_within(PATIENCE * 2)?;
     watch.stop()
@@ -193,6 +199,10 @@ fn reordering_does_not_affect_other_hosts() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn intermittent_isolation_does_not_affect_other_hosts() -> Result<()> {
+    retry_on_disturbance(isolates_intermittently)
+}
+
+fn isolates_intermittently() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(4).lease("3s"))?;
     let trouble = || {
         for ms in [1700, 2400, 3200, 2800] {
@@ -210,6 +220,10 @@ fn intermittent_isolation_does_not_affect_other_hosts() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn low_mtu_port_does_not_block_drain() -> Result<()> {
+    retry_on_disturbance(drains_beside_low_mtu_port)
+}
+
+fn drains_beside_low_mtu_port() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(4).lease("3s"))?;
     let nft = |rules: &str| lab.switch().netns().run("nft", &[rules]).map(drop);
     let trouble = || {

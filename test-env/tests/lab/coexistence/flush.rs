@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
+use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::numbered::{Clients, Load};
 use onemac_test_env::{
-    BackgroundSender, Host, Lab, Plan, Server, Snapshot, addr, neighbour_v4, owned_slices,
+    BackgroundSender, Host, Lab, Plan, Server, Snapshot, addr, ensure_on_time, neighbour_v4, owned_slices,
 };
 
 use super::support::*;
@@ -75,14 +76,14 @@ fn ensure_reloads_are_harmless(plan: &Plan) -> Result<()> {
         })
     })?;
     let kept = (host.incarnation()?, owned_slices(&host.status()?)?) == (incarnation, slices);
-    ensure!(kept, "h1 gave its slices up:\n{}", host.agent_log(30));
+    ensure_on_time!(kept, "h1 gave its slices up:\n{}", host.agent_log(30));
     Ok(())
 }
 
 #[test]
 #[ignore = "needs root"]
 fn twenty_reloads_reset_no_connection_and_duplicate_no_reply() -> Result<()> {
-    ensure_reloads_are_harmless(&two_host_plan(""))
+    retry_on_disturbance(|| ensure_reloads_are_harmless(&two_host_plan("")))
 }
 
 /// Flushes h1's rules while its agent cannot restore them, and leaves the host in that state for a while.

@@ -5,7 +5,8 @@ use std::net::{Ipv6Addr, SocketAddr};
 
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::Prober;
-use onemac_test_env::{Host, Lab, Netns};
+use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::{Host, Lab, Netns, ensure_on_time};
 use socket2::{Domain, Socket, Type};
 
 use super::cluster::{DNS, PATIENCE, service_status, start, wait_owned};
@@ -24,6 +25,10 @@ const COMMANDS: [(&str, &str, &str); 3] = [
 #[test]
 #[ignore = "needs root"]
 fn failing_checks_do_not_disrupt_leases_or_traffic() -> Result<()> {
+    retry_on_disturbance(serves_beside_failing_checks)
+}
+
+fn serves_beside_failing_checks() -> Result<()> {
     let mut services = DNS.to_owned();
     for number in 1..=SILENT {
         write!(services, "  - {{ name: silent{number}, ports: [{}], check: {{ type: http, ", 8000 + number)?;
@@ -57,7 +62,7 @@ fn failing_checks_do_not_disrupt_leases_or_traffic() -> Result<()> {
     eprintln!("left of the lease in ms, lowest and median: {calm:?} in calm, {beside:?} beside the checks");
     wait_owned(&lab, "dns", &[512, 512])?;
     Prober::new(lab.clients(), 20, 20).udp()?.ensure_answered_once("meanwhile")?;
-    ensure!(lives()? == before, "a lease ran out: {:?}, before {before:?}", lives()?);
+    ensure_on_time!(lives()? == before, "a lease ran out: {:?}, before {before:?}", lives()?);
     Ok(())
 }
 

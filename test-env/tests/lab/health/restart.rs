@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::Prober;
-use onemac_test_env::{Host, Lab};
+use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::{Host, Lab, ensure_on_time};
 use serde_json::Value;
 
 use super::cluster::{
@@ -16,6 +17,10 @@ use super::cluster::{
 #[test]
 #[ignore = "needs root"]
 fn restart_preserves_health_state() -> Result<()> {
+    retry_on_disturbance(restarts_every_agent)
+}
+
+fn restarts_every_agent() -> Result<()> {
     // The check must take longer to declare a service unhealthy than a restart takes.
     let dns = DNS.replace("400ms", "200ms").replace("fall: 4", "fall: 25");
     let lab = start(3, &format!("{dns}{ECHO}"))?;
@@ -34,14 +39,15 @@ fn restart_preserves_health_state() -> Result<()> {
         ensure!(ended.code == 0, "{ended:?}");
         lab.wait_settled()?;
         let after = host.status()?;
-        ensure!(before["run"] != after["run"] && before["incarnation"] == after["incarnation"], "{after}");
+        ensure!(before["run"] != after["run"], "{after}");
+        ensure_on_time!(before["incarnation"] == after["incarnation"], "{after}");
         ensure!(owned_per_host(&lab, "dns")? == dns, "slices have moved");
         unblock_health_checks(host)?;
         wait_service_moved_off(&lab, lab.host(2), "dns", "unhealthy: ")?;
     }
     let log = watch.stop()?;
     log.ensure_no_duplicates("through the restarts")?;
-    ensure!(log.lost() == 0, "{} of {} queries were lost", log.lost(), log.queries());
+    ensure_on_time!(log.lost() == 0, "{} of {} queries were lost", log.lost(), log.queries());
     for client in &log.clients {
         let answers = client.queries.iter().flat_map(|query| &query.replies);
         let hosts: BTreeSet<_> = answers.map(|answer| &answer.host).collect();

@@ -3,7 +3,8 @@
 use std::net::TcpListener;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Lab};
+use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::{Host, Lab, ensure_on_time};
 
 use super::cluster::{ECHO, PATIENCE, build};
 
@@ -16,6 +17,10 @@ const SILENT: &str = "{ type: http, port: 9000, interval: 400ms, timeout: 400ms 
 #[test]
 #[ignore = "needs root"]
 fn slow_health_checks_do_not_delay_lease_renewal() -> Result<()> {
+    retry_on_disturbance(renews_beside_slow_checks)
+}
+
+fn renews_beside_slow_checks() -> Result<()> {
     let mut services = String::from(ECHO);
     for number in 0..32 {
         let check = if number % 4 == 0 { COMMAND } else { SILENT };
@@ -40,9 +45,13 @@ fn slow_health_checks_do_not_delay_lease_renewal() -> Result<()> {
     })?;
     let least = smallest_lease(&lab, host)?;
     println!("the lease had at least {least} ms left");
-    ensure!(least > 1500, "only {least} ms of 3 s were left of the lease");
+    ensure_on_time!(least > 1500, "only {least} ms of 3 s were left of the lease");
     let after = host.status()?;
-    ensure!(after["incarnation"] == before["incarnation"], "the lease was lost: {}", host.agent_log(30));
+    ensure_on_time!(
+        after["incarnation"] == before["incarnation"],
+        "the lease was lost: {}",
+        host.agent_log(30)
+    );
     Ok(())
 }
 
