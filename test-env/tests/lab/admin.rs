@@ -275,7 +275,7 @@ fn hostname_change_keeps_host_identity() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn apply_restores_accidentally_removed_host() -> Result<()> {
-    let lab = start_cluster(3)?;
+    let lab = start_cluster_with(&Plan::hosts(3).lease("3s"))?;
     let (connections, file) = (open_connections(&lab)?, lab.host(1).config_path().display().to_string());
     lab.host(1).write_config(&config_with_hosts(&lab, &["h1", "h2"]))?;
     ensure_output(lab.host(1), 0, &["apply", &file], &["removed hosts: h3", "is active"])?;

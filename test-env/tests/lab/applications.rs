@@ -10,7 +10,7 @@ use onemac_test_env::binary;
 /// drain, and the full output.
 fn run_application(name: &str) -> Result<(String, String, String)> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("applications");
-    let done = Command::new(script).arg(name).env("ONEMAC_BIN", binary()?).output()?;
+    let done = Command::new(script).arg(name).env("ONEMAC_BIN", binary()?).env("LEASE", "3s").output()?;
     let said = String::from_utf8_lossy(&done.stdout).into_owned();
     ensure!(done.status.success(), "{said}{}", String::from_utf8_lossy(&done.stderr));
     let line = said.lines().find(|line| line.starts_with(&format!("| {name} |")));

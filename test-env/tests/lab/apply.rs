@@ -9,7 +9,7 @@ use onemac_test_env::{Lab, Plan, binary};
 #[test]
 #[ignore = "needs root"]
 fn apply_is_atomic_across_hosts() -> Result<()> {
-    let lab = Lab::start(&Plan::hosts(3))?;
+    let lab = Lab::start(&Plan::hosts(3).lease("3s"))?;
     let former = fs::read_to_string(lab.host(2).config_path())?;
     let mut config = lab.config().clone();
     config.hosts[1].weight = 3;

@@ -49,7 +49,7 @@ const SERVICES: &str = "services:\n  - { name: dns, ports: [53], protocols: [udp
 #[test]
 #[ignore = "needs root"]
 fn doctor_passes_healthy_cluster_and_reports_faults() -> Result<()> {
-    let mut plan = Plan::hosts(3);
+    let mut plan = Plan::hosts(3).lease("3s");
     plan.config.more = SERVICES.into();
     let lab = Lab::build(&plan)?;
     let host = lab.host(1);

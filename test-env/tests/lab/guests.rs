@@ -32,7 +32,7 @@ fn guest(lab: &Lab, host: &Host, plug: &str) -> Result<(Netns, Prober)> {
 #[test]
 #[ignore = "needs root"]
 fn bridged_guests_are_served_by_all_hosts() -> Result<()> {
-    let mut plan = Plan::hosts(3);
+    let mut plan = Plan::hosts(3).lease("3s");
     plan.config.hosts[0].interface = "br0".into();
     let lab = Lab::build(&plan)?;
     let host = lab.host(1);
