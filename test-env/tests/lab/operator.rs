@@ -64,7 +64,7 @@ fn owner(lab: &Lab, client: IpAddr) -> Result<String> {
 #[test]
 #[ignore = "needs root"]
 fn drain_and_zero_weight_warn_about_udp_sessions() -> Result<()> {
-    let mut plan = Plan::hosts(2);
+    let mut plan = Plan::hosts(2).lease("3s");
     plan.config.more = "services:\n  - { name: vpn, ports: [1194], protocols: [udp] }\n".into();
     let lab = Lab::start(&plan)?;
     let sessions = "UDP sessions (vpn)";
@@ -113,7 +113,7 @@ fn drain_resume_and_weight_work_locally_and_remotely() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn refuses_to_drain_last_healthy_host() -> Result<()> {
-    let mut plan = Plan::hosts(2);
+    let mut plan = Plan::hosts(2).lease("3s");
     plan.config.more = "services:\n  - { name: web, ports: [80], check: { type: tcp, interval: 200ms, timeout: 200ms, fall: 2 } }\n  \
                             - { name: pin, ports: [82], hosts: [h2] }\n"
         .into();

@@ -106,7 +106,7 @@ fn host_address_is_unaffected_by_agent_lifecycle() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn routing_hosts_do_not_forward_flooded_frames() -> Result<()> {
-    let lab = Lab::build(&Plan::hosts(3))?;
+    let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
     for host in lab.hosts() {
         // The worst case is a host that forwards packets and has redirects enabled, which is the default.
         host.netns().sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv6.conf.all.forwarding", "1")])?;

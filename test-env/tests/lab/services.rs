@@ -79,7 +79,7 @@ fn draining_one_service_does_not_move_others() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn udp_only_services_bypass_conntrack() -> Result<()> {
-    let mut plan = Plan::hosts(2);
+    let mut plan = Plan::hosts(2).lease("3s");
     plan.config.more = "services:\n  - { name: dns, ports: [53], protocols: [udp] }\n".into();
     let lab = Lab::build(&plan)?;
     lab.start_nameservers()?;

@@ -53,7 +53,7 @@ fn answered_once(link: &str) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn slices_and_clients_follow_host_weights() -> Result<()> {
-    let mut plan = Plan::hosts(3);
+    let mut plan = Plan::hosts(3).lease("3s");
     // Splitting 1024 slices 3:2:0 gives 614.4 and 409.6, which the largest remainder method rounds to 614 and 410.
     for (member, weight) in plan.config.hosts.iter_mut().zip([3, 2, 0]) {
         member.weight = weight;
@@ -91,7 +91,7 @@ fn slices_and_clients_follow_host_weights() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn owner_command_reports_serving_host() -> Result<()> {
-    let lab = Lab::start(&Plan::hosts(3))?;
+    let lab = Lab::start(&Plan::hosts(3).lease("3s"))?;
     let prober = Prober::new(lab.clients(), 12, 12);
     let log = prober.udp()?;
     log.ensure_answered_once("UDP")?;

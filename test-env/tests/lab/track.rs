@@ -18,7 +18,7 @@ const PUBLIC: u16 = 53;
 const INSIDE: u16 = 5353;
 
 fn start(services: &str) -> Result<Lab> {
-    let mut plan = Plan::hosts(2);
+    let mut plan = Plan::hosts(2).lease("3s");
     plan.config.more = format!("services:\n{services}");
     let lab = Lab::build(&plan)?;
     lab.start_agents()?;

@@ -19,7 +19,7 @@ fn dropped(host: &Host) -> Result<u64> {
 }
 
 fn check_xdp_mode(mode: &str) -> Result<()> {
-    let mut plan = Plan::hosts(3);
+    let mut plan = Plan::hosts(3).lease("3s");
     plan.config.more = format!("xdp: {mode}\n");
     let lab = Lab::start(&plan)?;
     for host in lab.hosts() {

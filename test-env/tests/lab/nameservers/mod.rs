@@ -67,7 +67,7 @@ fn unbound_works_with_guide_config() -> Result<()> {
 }
 
 fn test_nameserver(program: &Nameserver) -> Result<()> {
-    let mut plan = Plan::hosts(3);
+    let mut plan = Plan::hosts(3).lease("3s");
     plan.config.more = format!("{}\n", page::block("/etc/onemac/cluster.yaml")?);
     let lab = Lab::build(&plan)?;
     run_checks(&lab, program).inspect_err(|_| {
