@@ -147,7 +147,7 @@ fn rejects_vip_in_use_on_segment() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn rejects_second_agent_on_same_host() -> Result<()> {
-    let lab = Lab::start(&Plan::hosts(2))?;
+    let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
     let host = lab.host(1);
     let chains = || host.netns().run("nft", &["list", "chains"]).map(|all| without_transient_chains(&all));
     let rules = chains()?;

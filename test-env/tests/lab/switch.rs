@@ -139,7 +139,7 @@ fn vip_interface_mac_stays_hidden_in_multicast_modes() -> Result<()> {
 }
 
 fn check_advertised_macs(link: &str) -> Result<()> {
-    let lab = Lab::build(&Plan::hosts(2).link(link))?;
+    let lab = Lab::build(&Plan::hosts(2).link(link).lease("3s"))?;
     let taps = lab
         .hosts()
         .iter()
