@@ -69,7 +69,7 @@ fn suggests_fix_for_replies_from_wrong_address() -> Result<()> {
     let (works, _, said) = run_application("memcached-wildcard")?;
     ensure!(works == "0 of 30" && said.contains("start it with `-l 192.0.2.53`"), "{said}");
     let (works, _, said) = run_application("memcached")?;
-    ensure!(works == "30 of 30" && !said.contains("memcached takes datagrams"), "{said}");
+    ensure!(works == "30 of 30" && !said.contains("memcached listens on the wildcard address"), "{said}");
     Ok(())
 }
 

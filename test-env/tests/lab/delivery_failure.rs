@@ -192,6 +192,21 @@ fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
     Ok(())
 }
 
+#[test]
+#[ignore = "needs root"]
+fn host_that_loses_only_ipv6_hands_over_in_two_host_cluster() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
+    let host = lab.host(2);
+    let begin = format!(
+        "nft 'table netdev filter {{ chain out {{ type filter hook egress device {} priority 0; \
+         ether daddr {} ether type ip6 drop; }}; }}'",
+        host.port(),
+        addr::CLUSTER_MAC
+    );
+    let end = "nft delete table netdev filter".into();
+    inject_delivery_faults(&lab, &[Cause { host, on: lab.switch().netns(), begin, end, why: LOST }])
+}
+
 /// When probes are lost in one or both directions between two hosts, client frames show which host is still reachable.
 #[test]
 #[ignore = "needs root"]
