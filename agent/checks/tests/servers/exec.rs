@@ -7,7 +7,10 @@ use onemac_config::CheckKind;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tokio::time::{sleep, timeout};
 
-use super::support::{LONG, SHORT};
+use super::support::LONG;
+
+/// A timeout that is expected to expire, but only after a busy machine has started the command.
+const AFTER_START: Duration = Duration::from_secs(5);
 
 fn exec(script: &str, user: Option<&str>) -> CheckKind {
     let command = ["/bin/sh", "-c", script].map(ToOwned::to_owned).to_vec();
@@ -108,15 +111,16 @@ async fn runs_unprivileged_with_minimal_environment_and_no_inherited_files() {
 
 #[tokio::test]
 async fn kills_hung_command_on_timeout() {
-    let hung = failure_message("echo $$; exec sleep 1000", SHORT).await;
-    assert!(hung.starts_with("did not finish within 300 ms: "), "{hung}");
+    let hung = failure_message("echo $$; exec sleep 1000", AFTER_START).await;
+    assert!(hung.starts_with("did not finish within 5 s: "), "{hung}");
     wait_for_exit(last_number(&hung)).await;
 }
 
 #[tokio::test]
 async fn kills_command_that_ignores_signals() {
-    let stubborn = failure_message("trap '' TERM INT HUP; echo $$; while :; do sleep 1; done", SHORT).await;
-    assert!(stubborn.starts_with("did not finish within 300 ms: "), "{stubborn}");
+    let stubborn =
+        failure_message("trap '' TERM INT HUP; echo $$; while :; do sleep 1; done", AFTER_START).await;
+    assert!(stubborn.starts_with("did not finish within 5 s: "), "{stubborn}");
     wait_for_exit(last_number(&stubborn)).await;
 }
 
@@ -130,7 +134,10 @@ async fn kills_children_when_command_exits() {
 
 #[tokio::test]
 async fn does_not_wait_for_detached_child_holding_output() {
-    let left = failure_message("setsid sleep 1000 & echo $!; sleep 0.2; exit 1", LONG).await;
+    // The child has left the process group once setsid has executed sleep.
+    let script =
+        "setsid sleep 1000 & echo $!; until grep -qx sleep /proc/$!/comm; do sleep 0.01; done; exit 1";
+    let left = failure_message(script, LONG).await;
     assert!(left.starts_with("exited with status 1: "), "{left}");
     let left = last_number(&left);
     assert!(Path::new(&format!("/proc/{left}")).exists(), "it was not asked to end");
@@ -148,7 +155,7 @@ async fn kills_command_with_excessive_output() {
 async fn kills_all_children_on_timeout() {
     let many = failure_message(
         "i=0; while [ $i -lt 100 ]; do i=$((i+1)); sleep 1000 & done; echo $!; wait",
-        Duration::from_secs(5),
+        AFTER_START,
     );
     let many = many.await;
     assert!(many.starts_with("did not finish within 5 s: "), "{many}");

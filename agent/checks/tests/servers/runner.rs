@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nix::libc;
@@ -68,8 +69,8 @@ fn http() -> CheckKind {
 async fn delivers_timestamped_results_repeatedly() {
     let port = serve(read_until_closed).await;
     let jobs = vec![
-        job("well", CheckKind::Tcp, port, 100, 100),
-        job("ill", CheckKind::Tcp, closed_port().await, 100, 100),
+        job("well", CheckKind::Tcp, port, 100, 30_000),
+        job("ill", CheckKind::Tcp, closed_port().await, 100, 30_000),
     ];
     let (runner, mut results) = Runner::start(jobs, 1, clock).unwrap();
     let found = gather(&mut results, 2, 5).await;
@@ -114,18 +115,22 @@ async fn runs_two_hundred_checks_concurrently() {
 
 #[tokio::test]
 async fn attempts_never_overlap() {
-    static NOW: AtomicUsize = AtomicUsize::new(0);
+    static OPEN: Mutex<Vec<std::net::TcpStream>> = Mutex::new(Vec::new());
     static MOST: AtomicUsize = AtomicUsize::new(0);
-    let port = serve(|stream| async {
-        MOST.fetch_max(NOW.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-        read_until_closed(stream).await;
-        NOW.fetch_sub(1, Ordering::SeqCst);
+    let port = serve(|stream: TcpStream| async move {
+        let mut open = OPEN.lock().unwrap();
+        open.push(stream.into_std().unwrap());
+        // Ask the kernel which connections are still open, because a delayed server accepts several at once.
+        open.retain_mut(|stream| {
+            io::copy(stream, &mut io::sink()).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+        });
+        MOST.fetch_max(open.len(), Ordering::SeqCst);
     })
     .await;
     // The timeout is longer than the interval, which a config file would not allow.
     let (_runner, mut results) = Runner::start(vec![job("slow", http(), port, 100, 300)], 3, clock).unwrap();
     gather(&mut results, 1, 8).await;
-    // The server may accept the next connection before it notices that the last one is closed.
+    // The next connection may arrive before the last one is closed.
     assert!(MOST.load(Ordering::SeqCst) <= 2, "{MOST:?} at once");
 }
 
@@ -174,9 +179,9 @@ async fn replacing_jobs_keeps_unchanged_ones_running() {
 async fn changed_check_replaces_previous_one() {
     let (open, closed) = (serve(read_until_closed).await, closed_port().await);
     let (runner, mut results) =
-        Runner::start(vec![job("web", CheckKind::Tcp, open, 100, 100)], 6, clock).unwrap();
+        Runner::start(vec![job("web", CheckKind::Tcp, open, 100, 30_000)], 6, clock).unwrap();
     assert!(next(&mut results).await.result.is_ok());
-    runner.replace(vec![job("web", CheckKind::Tcp, closed, 100, 100)]);
+    runner.replace(vec![job("web", CheckKind::Tcp, closed, 100, 30_000)]);
     let mut left = 50;
     while next(&mut results).await.result.is_ok() {
         left -= 1;
@@ -233,7 +238,7 @@ fn thread_and_commands_run_at_normal_priority() {
         let parameters = libc::sched_param { sched_priority: 1 };
         // SAFETY: the parameters are initialised and live through the call, which keeps no pointer to them.
         let refused = unsafe { libc::sched_setscheduler(0, libc::SCHED_RR, &raw const parameters) };
-        assert_eq!(refused, 0, "this test has to run as root: {}", std::io::Error::last_os_error());
+        assert_eq!(refused, 0, "this test has to run as root: {}", io::Error::last_os_error());
         let own = Arc::new(job(
             "exec",
             CheckKind::Exec {
@@ -244,7 +249,7 @@ fn thread_and_commands_run_at_normal_priority() {
             },
             0,
             1000,
-            1000,
+            30_000,
         ));
         let (_runner, mut results) = Runner::start(vec![own.as_ref().clone()], 9, clock).unwrap();
         results.blocking_recv().unwrap().result.unwrap_err()
