@@ -108,6 +108,10 @@ async fn conversation() -> Vec<Vec<u8>> {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
+    // Depending on the order of the rounds, as few as nine messages can be enough for that.
+    while recorded.said.lock().unwrap().len() <= 10 {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
     all.iter().for_each(ChitchatHandle::abort);
     let said = std::mem::take(&mut *recorded.said.lock().unwrap());
     assert!(said.len() > 10, "{} messages", said.len());
