@@ -32,7 +32,8 @@ fn syn_only_connection_has_short_timeout() {
             ["connections4", "connections6"].map(|map| {
                 let listed = run("nft", &["list", "map", "netdev", "onemac", map]);
                 assert!(listed.contains("expires"), "{listed}");
-                listed.contains("expires 14m")
+                // The full time is left until the kernel's next tick.
+                listed.contains("expires 14m") || listed.contains("expires 15m")
             })
         };
         const SYN: u8 = 2;

@@ -50,7 +50,10 @@ fn datagrams(stop: &AtomicBool) -> Replies {
         }
     };
     let mut number = 0u64;
-    while !stop.load(Ordering::Relaxed) {
+    let mut is_last = false;
+    while !is_last {
+        // The last round starts after `stop` is set, however long this thread was delayed.
+        is_last = stop.load(Ordering::Relaxed);
         for socket in &sockets {
             answers.insert(number, Vec::new());
             socket.send(&number.to_be_bytes()).unwrap();
@@ -125,7 +128,10 @@ impl Connection {
 fn open_connections(stop: &AtomicBool) -> Vec<u8> {
     let mut hosts = Vec::new();
     let mut n = 0;
-    while !stop.load(Ordering::Relaxed) {
+    let mut is_last = false;
+    while !is_last {
+        // The last round starts after `stop` is set, however long this thread was delayed.
+        is_last = stop.load(Ordering::Relaxed);
         n = (n + 1) % CLIENTS;
         for from in [client4(n), client6(n)] {
             let mut connection = Connection::open(from);

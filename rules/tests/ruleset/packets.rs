@@ -231,7 +231,8 @@ fn drops_vip_traffic_without_a_lease() {
         netfilter.renew(&DesiredState { lease: Some(over), ..host() }).unwrap();
         expect(false, "with a lease whose deadline is over by the clock");
         let short = Lease { timeout: Duration::from_millis(50), ..lease() };
-        netfilter.renew(&DesiredState { lease: Some(short), ..host() }).unwrap();
+        // Use a transaction, because a renewal frame would give an element the set's timeout of an hour.
+        netfilter.change(&host(), &DesiredState { lease: Some(short), ..host() }).unwrap();
         let patience = Instant::now() + Duration::from_secs(60);
         while netfilter.lease_left().unwrap().is_some() {
             assert!(Instant::now() < patience, "the lease does not end");

@@ -68,6 +68,8 @@ impl Host {
         run("ip", &["link", "set", "onemac0", "up"]);
         run("ip", &["address", "add", "192.0.2.53/32", "dev", "onemac0"]);
         run("ip", &["address", "add", "2001:db8::53/128", "dev", "onemac0", "nodad"]);
+        // The kernel adds the route for an IPv6 address after a short delay.
+        lab::wait_until(|| run("ip", &["-6", "route", "show", "table", "local"]).contains("2001:db8::53"));
         let (probe, own) = (onemac_rules::MacAddr(PROBE_MAC), INTERFACE_MAC);
         nft_load(
             &format!(
