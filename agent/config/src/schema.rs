@@ -119,7 +119,7 @@ pub(crate) static HOST: Section = Section {
     place: "in an entry of `hosts`",
     keys: &[
         required("name", "a host name of 1 to 63 characters from a-z, A-Z, 0-9, `-` and `.`"),
-        required("gossip", "an address and a port such as `192.0.2.11:7946` or `\"[2001:db8::11]:7946\"`"),
+        required("gossip", "an address and a port such as `192.0.2.11:7953` or `\"[2001:db8::11]:7953\"`"),
         required("interface", "the name of the interface that receives client traffic, such as `eth0`"),
         optional("weight", "an integer from 0 to 100"),
         optional("accept_apply", "`true` or `false`"),

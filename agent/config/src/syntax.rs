@@ -24,7 +24,7 @@ fn hint(kind: &ErrorKind, at: Pos, unclosed: Option<Pos>, text: &str) -> Option<
     let lines: Vec<&str> = text.lines().take(at.line).collect();
     let (line, before) = lines.split_last()?;
     if line.contains("]:") && !line.contains("\"[") && !line.contains("'[") {
-        return Some("an IPv6 address with a port needs quotes: `\"[2001:db8::11]:7946\"`".to_owned());
+        return Some("an IPv6 address with a port needs quotes: `\"[2001:db8::11]:7953\"`".to_owned());
     }
     if let Some(open) = unclosed.filter(|open| open.line < at.line) {
         return Some(format!(

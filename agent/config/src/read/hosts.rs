@@ -5,15 +5,15 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::address::{family, invalid_gossip_reason};
 use crate::fields::Fields;
-use crate::limits::{MAX_HOSTS, MAX_WEIGHT};
+use crate::limits::{GOSSIP_PORT, MAX_HOSTS, MAX_WEIGHT};
 use crate::model::Host;
 use crate::problem::Sink;
 use crate::read::{name, optional};
 use crate::schema;
 use crate::slot::{Located, Slot, looks_like_a_name};
 
-/// The port used in suggestions. The config itself has no default port.
-const USUAL_PORT: u16 = 7946;
+/// The ports that configs usually have: the one in generated configs, and the one in the examples of 0.2.0.
+const USUAL_PORTS: [u16; 2] = [GOSSIP_PORT, 7946];
 
 /// The parsed hosts, along with the data needed to validate other sections.
 #[derive(Default)]
@@ -88,13 +88,14 @@ fn socket(slot: &Slot<'_>, sink: &mut Sink) -> Option<SocketAddr> {
     let Ok(socket) = text.parse::<SocketAddr>() else {
         let draft = slot.report_invalid_text(sink, text);
         let address = text.trim_matches(['[', ']']).parse::<IpAddr>().ok();
-        let unbracketed = unbracketed(text).filter(|socket| address.is_none() || socket.port() == USUAL_PORT);
+        let unbracketed =
+            unbracketed(text).filter(|socket| address.is_none() || USUAL_PORTS.contains(&socket.port()));
         if let Some(right) = unbracketed {
             draft.did_you_mean(format_args!("\"{right}\""));
         } else if let Some(address) = address {
             draft.hint(format!(
                 "the port is missing; did you mean `{}`?",
-                SocketAddr::new(address, USUAL_PORT)
+                SocketAddr::new(address, GOSSIP_PORT)
             ));
         } else if text
             .rsplit_once(':')
