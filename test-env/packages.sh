@@ -75,7 +75,7 @@ need_packages() {
             podman) systemctl --quiet disable podman.socket podman podman-restart podman-auto-update.timer || true ;;
             pdns-server) systemctl --quiet disable pdns || true ;;
             knot | firewalld | ufw | nsd | unbound | nginx | postfix | rsyslog | prometheus | vsftpd | openvswitch-switch | \
-                keepalived | haproxy | dnsdist)
+                keepalived | haproxy | dnsdist | containerd)
                 systemctl --quiet disable "$package" || true
                 ;;
             esac

@@ -10,7 +10,7 @@ import sys
 import tempfile
 
 import guides
-from lab import CLIENTS, TIMEOUT_S, VIP, Lab, Machine, wait_for
+from lab import CLIENTS, TIMEOUT_S, VIP, Lab, Machine, expect, wait_for
 
 BOTH = {"web1", "web2"}
 # These machines have no systemd, and must not change the real machine's cgroups.
@@ -34,12 +34,6 @@ connection.sendall(b'\\r\\n')
 print(connection.makefile().read().split()[-1])
 """
 LOAD, MKDIR, OPTIONS, INIT, JOIN, START, DOCTOR, STOP, REMOVE = guides.commands("containers.md")
-
-
-def expect(what: str, holds: bool, details: object = "") -> None:
-    if not holds:
-        raise SystemExit(f"BROKEN  {what}\n{details}")
-    print(f"ok      {what}", flush=True)
 
 
 def typed(line: str) -> str:

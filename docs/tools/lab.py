@@ -16,6 +16,9 @@ ADDRESSES = {
     "witness": "192.0.2.13",
     "real1": "192.0.2.21",
     "real2": "192.0.2.22",
+    "cp1": "192.0.2.31",
+    "cp2": "192.0.2.32",
+    "cp3": "192.0.2.33",
 }
 VIP = "192.0.2.80"
 # The secret, and so the client hash, is random. With this many clients, every server is sure to get some.
@@ -31,6 +34,12 @@ def wait_for(what: str, condition: Callable[[], bool]) -> None:
         if time.monotonic() > deadline:
             raise SystemExit(f"timed out waiting for {what}")
         time.sleep(0.2)
+
+
+def expect(what: str, holds: bool, details: object = "") -> None:
+    if not holds:
+        raise SystemExit(f"BROKEN  {what}\n{details}")
+    print(f"ok      {what}", flush=True)
 
 
 def use_binary(binary: pathlib.Path, directory: pathlib.Path) -> None:
