@@ -85,7 +85,7 @@ def quick_start(lab: Lab, write: bool) -> None:
                 readme = f"{before}```console\n{first}\n{lab.machines[host].run(command)}```{after}"
             else:
                 check_output(lab.machines[host], command, rest)
-        elif body != "test-env/package --build\n":
+        else:
             for host in PLACES[first]:
                 for line in rest.splitlines():
                     execute(lab, lab.machines[host], line)
