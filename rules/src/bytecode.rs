@@ -145,6 +145,14 @@ impl Statement {
                 code.push(immediate(Bytes(vec![PACKET_HOST])));
                 code.push(set_meta(libc::NFT_META_PKTTYPE));
             }
+            Self::SetPacketTypeOther => {
+                code.push(immediate(Bytes(vec![libc::PACKET_OTHERHOST])));
+                code.push(set_meta(libc::NFT_META_PKTTYPE));
+            }
+            Self::AddressToSender => {
+                Expr::Field(Field::EtherSaddr).lower(known, code);
+                code.push(store(Field::EtherDaddr.place().0));
+            }
             Self::SetMark(mark) => {
                 code.push(immediate(Bytes(mark.to_ne_bytes().to_vec())));
                 code.push(set_meta(libc::NFT_META_MARK));
@@ -340,6 +348,7 @@ impl Expr {
             Self::OutputName => code.push(meta(libc::NFT_META_OIFNAME)),
             Self::Priority => code.push(meta(libc::NFT_META_PRIORITY)),
             Self::ReversePath => code.push(reverse_path_check()),
+            Self::DestinationType => code.push(destination_type()),
             Self::L4Proto => code.push(meta(libc::NFT_META_L4PROTO)),
             Self::PacketType => code.push(meta(libc::NFT_META_PKTTYPE)),
             Self::Mark => code.push(meta(libc::NFT_META_MARK)),
@@ -503,7 +512,7 @@ impl Value {
             Self::Named(number, _) => vec![*number],
             Self::Named2(number, _) => number.to_be_bytes().to_vec(),
             Self::Number2(number) => number.to_be_bytes().to_vec(),
-            Self::Number(number) => number.to_ne_bytes().to_vec(),
+            Self::Number(number) | Self::Named4(number, _) => number.to_ne_bytes().to_vec(),
             Self::Raw(bytes) => bytes.clone(),
             Self::Zero => vec![0; 2],
             Self::Zero4 => vec![0; 4],

@@ -266,6 +266,8 @@ impl Statement {
                 format!("{} set {} map @{map}", field.to_nft(), key.to_nft())
             }
             Self::SetPacketTypeHost => "meta pkttype set host".into(),
+            Self::SetPacketTypeOther => "meta pkttype set other".into(),
+            Self::AddressToSender => "ether daddr set ether saddr".into(),
             Self::SetMark(mark) => format!("meta mark set {mark:#x}"),
             Self::SetPriority(class) => format!("meta priority set {class:#x}"),
             Self::SetMarkFrom(expr) => format!("meta mark set {}", expr.to_nft()),
@@ -332,6 +334,7 @@ impl Expr {
             Self::OutputName => "oifname".into(),
             Self::Priority => "meta priority".into(),
             Self::ReversePath => "fib saddr . iif oif".into(),
+            Self::DestinationType => "fib daddr type".into(),
             Self::L4Proto => "meta l4proto".into(),
             Self::PacketType => "meta pkttype".into(),
             Self::Mark => "meta mark".into(),
@@ -402,7 +405,7 @@ impl Value {
             Self::Mac(mac) => mac.to_string(),
             Self::Ipv4(a) => a.to_string(),
             Self::Ipv6(a) => a.to_string(),
-            Self::Named(_, name) | Self::Named2(_, name) => (*name).to_owned(),
+            Self::Named(_, name) | Self::Named2(_, name) | Self::Named4(_, name) => (*name).to_owned(),
             Self::Number2(number) => number.to_string(),
             Self::Number(number) => format!("{number:#x}"),
             Self::Raw(bytes) => hex(bytes),

@@ -17,12 +17,8 @@ pub(crate) type Row = (fn(&ClusterConfig) -> Vec<String>, &'static str);
 
 const TABLE: &[Row] = &[
     (
-        |d| relay_if(d, d.router),
-        "`relay` does not support `router: true`, because it only relays packets that are addressed to a VIP; use another link mode",
-    ),
-    (
-        |d| relay_if(d, d.services.iter().any(|service| service.backends.is_some())),
-        "`relay` does not support `backends`, because it does not relay the real servers' replies or forwarded connections; use another link mode",
+        |d| hosts_as_servers(d, |b| d.link == Link::Relay && b.method == Method::Direct),
+        "with `link: relay`, a host sends only from its own MAC address, so another host could not tell packets for its server from relayed ones; use `address: local`, or `method: nat` with `snat: true`",
     ),
     (
         |d| relay_if(d, d.xdp != Xdp::Off),

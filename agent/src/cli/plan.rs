@@ -62,6 +62,9 @@ pub struct Link {
     pub group: Option<String>,
     /// IP addresses with prefix length.
     pub addresses: Vec<String>,
+    /// Whether the link mode is `relay`, in which the MAC addresses above never leave the host.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub relay: bool,
 }
 
 /// A netfilter hook that rules are attached to.
@@ -113,6 +116,7 @@ pub fn plan(config: &ClusterConfig, host: &Host, alive: Vec<String>, wanted: Des
             own_mac: macvlan_mac(wanted.cluster_mac).to_string(),
             group: joined_group(wanted.cluster_mac).map(|group| group.to_string()),
             addresses: addresses(&config.vips),
+            relay: wanted.is_relay_mode(),
         },
         gateway: wanted.gateway.as_ref().map(|gateway| Link {
             name: gateway.macvlan.clone(),
@@ -122,6 +126,7 @@ pub fn plan(config: &ClusterConfig, host: &Host, alive: Vec<String>, wanted: Des
             own_mac: gateway.mac.to_string(),
             group: None,
             addresses: addresses(&gateway.addresses),
+            relay: false,
         }),
         sysctls: settings.iter().map(setting).collect(),
         slices: config.slices,
@@ -182,7 +187,7 @@ impl Plan {
             self.link.name,
             self.link.kind,
             self.link.on,
-            self.link.mac,
+            if self.link.relay { "relay mode" } else { &self.link.mac },
         );
         for address in &self.link.addresses {
             text += &format!("#   {address}\n");

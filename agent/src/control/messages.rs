@@ -40,6 +40,20 @@ pub fn is_compatible_version(version: &str) -> bool {
 }
 
 impl Status {
+    /// Returns each VIP as text, in relay mode together with the host that receives its traffic.
+    pub fn describe_vips(&self) -> Vec<String> {
+        let describe = |vip| match self.receivers.as_ref().and_then(|receivers| receivers.get(vip)) {
+            Some(host) => format!("{vip} via {host}"),
+            None => vip.to_string(),
+        };
+        self.vips.iter().map(describe).collect()
+    }
+
+    /// Returns the cluster MAC as text, or the link mode if that address is not used on the network.
+    pub fn describe_link(&self) -> String {
+        if self.receivers.is_some() { "link relay".into() } else { format!("MAC {}", self.mac) }
+    }
+
     /// Returns the fraction (0 to 1) of slices that a host accepts across all services. Services that are off are not
     /// counted.
     pub fn share(&self, host: &Host) -> f64 {

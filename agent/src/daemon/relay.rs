@@ -1,6 +1,8 @@
 //! Carries out the decisions of relay mode: it keeps the kernel's routes current, answers for the VIPs that this host
 //! receives, and keeps a stopping agent running while neighbours still send to it.
 
+mod misdirected;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,6 +16,7 @@ use onemac_decisions::relay::{Announcer, Members};
 use onemac_rules::{MacAddr, Route};
 use tokio::sync::oneshot;
 
+use self::misdirected::Misdirected;
 use super::context::Context;
 use crate::config::setup;
 use crate::kernel::netfilter::{Netfilter, Routes};
@@ -37,14 +40,16 @@ pub struct Relay {
     responder: Option<Responder>,
     announcer: Announcer,
     linger: Option<Linger>,
+    /// Used instead of the other fields in the link modes that flood.
+    misdirected: Misdirected,
 }
 
 impl Relay {
-    /// Applies any change among the hosts. Does nothing in the other link modes, and never blocks.
+    /// Applies any change among the hosts. Never blocks.
     pub fn tick(&mut self, now: Time, context: &Context, agent: &Agent, path: &PathState, kernel: &Kernel) {
         let (config, me) = (&context.config, &context.host.name);
         if config.link != Link::Relay {
-            return;
+            return self.misdirected.tick(config, agent, path, &kernel.netfilter);
         }
         let is_new = self.config.is_none_or(|(id, _)| id != agent.config());
         if is_new {
@@ -117,10 +122,12 @@ impl Relay {
         responder.set(Answers {
             vips: mine.map(|(vip, _)| *vip).collect(),
             mac: path.mac,
+            is_router: context.config.router,
             until: agent.lease_until,
         });
-        // Do not attract traffic before the kernel knows where to send it.
-        if self.is_routed && self.announcer.poll(now) {
+        // Do not attract traffic before the kernel knows where to send it. Without a lease, nothing would be sent.
+        let has_lease = agent.lease_until.is_some_and(|until| now < until);
+        if self.is_routed && has_lease && self.announcer.poll(now) {
             responder.announce();
         }
     }

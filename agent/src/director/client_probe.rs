@@ -21,8 +21,8 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Test client addresses for servers that see real client addresses. They are reserved addresses that are only used as
 /// a source and are not assigned to any machine (RFC 7600, RFC 6666).
-const CLIENT4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
-const CLIENT6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 8);
+pub const CLIENT4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
+pub const CLIENT6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 8);
 
 /// Returns the test client addresses. No machine has them, so servers' replies to them are consumed by this host.
 pub fn clients(config: &ClusterConfig) -> BTreeSet<IpAddr> {

@@ -202,7 +202,10 @@ impl Site<'_> {
         }
         match self.agent {
             None => self.check_start(report, links, service).await,
-            Some(agent) => self.check_vip_conflicts(report, links, service, agent).await,
+            Some(agent) => {
+                self.check_vip_conflicts(report, links, service, agent).await;
+                super::source_filter::check(report, self.config, service, agent);
+            }
         }
         firewall::check(report, self, service, links).await;
     }

@@ -12,6 +12,7 @@ mod machine;
 mod process;
 mod roles;
 mod site;
+mod source_filter;
 
 use std::path::Path;
 

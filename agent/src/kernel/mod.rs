@@ -96,7 +96,16 @@ pub async fn describe_vip_conflict(links: &Links, wanted: &DesiredState) -> Resu
 async fn for_gateway(links: &Links, wanted: &DesiredState, gateway: &Gateway) -> Result<DesiredState> {
     let on = packet_path::real_server_interface(links, gateway).await?;
     let (vips, cluster_mac) = (gateway.addresses.clone(), gateway.mac);
-    Ok(DesiredState { interface: on.name, interface_mac: on.mac, vips, cluster_mac, ..wanted.clone() })
+    // Without services the state is never in relay mode, which does not apply to that network.
+    let services = Vec::new();
+    Ok(DesiredState {
+        interface: on.name,
+        interface_mac: on.mac,
+        vips,
+        cluster_mac,
+        services,
+        ..wanted.clone()
+    })
 }
 
 impl Kernel {
@@ -291,15 +300,15 @@ impl Kernel {
     /// This is skipped if something else has the address, because it would lose its clients.
     pub async fn announce(&self) -> Result<()> {
         let wanted = self.path.lock().await.wanted.clone();
-        // In relay mode, each VIP is announced by the host that receives it.
-        if wanted.is_relay_mode() || self.links.describe_local_conflict(&wanted.vips).await?.is_some() {
+        if self.links.describe_local_conflict(&wanted.vips).await?.is_some() {
             return Ok(());
         }
         let gateway = match &wanted.gateway {
             Some(gateway) => Some(for_gateway(&self.links, &wanted, gateway).await?),
             None => None,
         };
-        for wanted in [Some(wanted), gateway].into_iter().flatten() {
+        // In relay mode, each VIP is announced by the host that receives it.
+        for wanted in [Some(wanted).filter(|it| !it.is_relay_mode()), gateway].into_iter().flatten() {
             if conflict::describe_conflict(&wanted).await?.is_none() {
                 conflict::announce(wanted).await?;
             }

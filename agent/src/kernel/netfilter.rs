@@ -109,6 +109,8 @@ enum Request {
     Forward(Vec<Forward>),
     /// Also accept delivery probes from these MAC addresses.
     AllowProbesFrom(BTreeSet<MacAddr>),
+    /// Replace the hosts that relay misdirected packets.
+    RelayingHosts(BTreeSet<MacAddr>),
     /// Replace the routes of relay mode.
     Routes(Routes),
     /// Read the number of packets that other machines have sent for relaying, replying with `None` on failure.
@@ -204,6 +206,11 @@ impl Netfilter {
     /// Adds MAC addresses from which delivery probes are accepted.
     pub fn allow_probes_from(&self, hosts: BTreeSet<MacAddr>) {
         let _ = self.requests.send(Request::AllowProbesFrom(hosts));
+    }
+
+    /// Replaces the MAC addresses of the hosts that relay misdirected packets.
+    pub fn set_relaying_hosts(&self, hosts: BTreeSet<MacAddr>) {
+        let _ = self.requests.send(Request::RelayingHosts(hosts));
     }
 
     /// Replaces the routes of relay mode.

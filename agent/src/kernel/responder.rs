@@ -14,7 +14,7 @@ use onemac_core::time::Time;
 use onemac_rules::MacAddr;
 use parking_lot::Mutex;
 
-use super::discovery::{announcement, parse_request, reply};
+use super::discovery::{announcement, parse_request, reply, with_router_flag};
 use super::packet::PacketSocket;
 use super::packet_filter::{REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal, load};
 use crate::util::error::Result;
@@ -32,6 +32,8 @@ const HOP_LIMIT: usize = 21;
 pub struct Answers {
     pub vips: Vec<IpAddr>,
     pub mac: [u8; 6],
+    /// Whether clients use the VIPs as their gateway.
+    pub is_router: bool,
     /// The end of the lease.
     pub until: Option<Time>,
 }
@@ -68,7 +70,8 @@ impl Responder {
     pub fn announce(&self) {
         let answers = self.answers.lock().clone();
         let mac = MacAddr(answers.mac);
-        for frame in answers.current(clock::now()).iter().filter_map(|vip| announcement(mac, *vip, mac)) {
+        let frame = |vip: &IpAddr| with_router_flag(announcement(mac, *vip, mac)?, answers.is_router);
+        for frame in answers.current(clock::now()).iter().filter_map(frame) {
             let _ = self.sockets[0].send(&frame);
         }
     }
@@ -86,7 +89,7 @@ impl Answers {
         if is_announcement || !is_on_link || !self.current(now).contains(&vip) {
             return None;
         }
-        reply(MacAddr(self.mac), (vip, MacAddr(self.mac)), asker)
+        with_router_flag(reply(MacAddr(self.mac), (vip, MacAddr(self.mac)), asker)?, self.is_router)
     }
 }
 
@@ -134,7 +137,12 @@ mod tests {
             [["192.0.2.7", "192.0.2.53", "192.0.2.54"], ["2001:db8::7", "2001:db8::53", "2001:db8::54"]]
         {
             let [client, vip, other] = addresses.map(|address| address.parse::<IpAddr>().unwrap());
-            let answers = Answers { vips: vec![vip], mac: own.0, until: Some(Time::from_millis(800)) };
+            let answers = Answers {
+                vips: vec![vip],
+                mac: own.0,
+                is_router: false,
+                until: Some(Time::from_millis(800)),
+            };
             let ask = |ms, from, about| {
                 let frame = request((asker, from), about, None).unwrap();
                 parse_reply(&answers.reply_to(Time::from_millis(ms), &frame)?)

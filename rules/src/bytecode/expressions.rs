@@ -201,6 +201,19 @@ pub(super) fn reverse_path_check() -> Bytecode {
     }
 }
 
+pub(super) fn destination_type() -> Bytecode {
+    const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
+    const NFTA_FIB_F_DADDR: u32 = 1 << 1;
+    Bytecode {
+        name: c"fib",
+        attributes: vec![
+            (sys::NFTNL_EXPR_FIB_DREG, U32(REG)),
+            (sys::NFTNL_EXPR_FIB_RESULT, U32(NFT_FIB_RESULT_ADDRTYPE)),
+            (sys::NFTNL_EXPR_FIB_FLAGS, U32(NFTA_FIB_F_DADDR)),
+        ],
+    }
+}
+
 /// A number generator that always yields `number`.
 pub(super) fn constant(number: u32) -> Bytecode {
     Bytecode {

@@ -16,6 +16,7 @@ impl Plan<'_> {
         let mut rules = self.back_from_reentry();
         rules.extend(self.relay_ingress_rules());
         rules.extend(self.peer_director_rule());
+        rules.extend(self.misdirected_rule());
         rules.extend(self.addresses_first());
         rules.extend(self.ports_first());
         if !self.vips4.is_empty() {
@@ -41,6 +42,7 @@ impl Plan<'_> {
                     .collect(),
             ));
             rules.push(self.replies_to_local_clients(true));
+            rules.extend(self.for_relaying_router(IP));
             rules.push(rule(
                 "Any other IPv4 packet for this host's own MAC address is the host's own traffic.",
                 "the host's own",
@@ -75,6 +77,7 @@ impl Plan<'_> {
                 vec![self.match_vip6(), goto("vip6")],
             ));
             rules.push(self.replies_to_local_clients(false));
+            rules.extend(self.for_relaying_router(IP6));
             rules.push(rule(
                 "The host's own IPv6 traffic. ICMPv6 is excluded, because any solicitation may be for a \
                  VIP.",
@@ -178,7 +181,7 @@ impl Plan<'_> {
         quoted: Client,
         source: Client,
     ) -> Vec<Rule> {
-        let mut rules: Vec<Rule> = self.accept_probes_rule(from).into_iter().collect();
+        let mut rules = self.probe_rules(from);
         rules.extend(self.by_quoted_port(&error, quoted_port));
         rules.push(rule(
             "An ICMP error can come from any router, so hash the destination of the quoted packet.",

@@ -1,9 +1,18 @@
-//! Detects VIP traffic sent to this host's own MAC address, which means that a router has a wrong neighbour entry. The
-//! other hosts do not receive this traffic, so their clients get no reply.
+//! Handles VIP traffic that is sent to one host's own MAC address in the link modes that flood, which means that a router
+//! has a wrong neighbour entry or route.
+//!
+//! The host records the sender for a warning, and sends the packet on to the cluster MAC. Every host then treats it like
+//! any flooded packet, so this needs no knowledge of owners and works during handovers. It cannot loop, because frames
+//! for the cluster MAC and frames from other hosts are never sent on.
 
 use std::time::Duration;
 
-use super::{PACKET_HOST, Plan, fields::ARP, rule};
+use super::{
+    PACKET_HOST, PACKET_OTHER, Plan, chain, drop, goto, jump,
+    peer_directors::from_director,
+    relay::{back, from_peer},
+    rule,
+};
 use crate::model::*;
 
 /// Set of the MAC addresses of machines that have sent such packets.
@@ -11,6 +20,13 @@ pub(crate) const MISDIRECTED: &str = "misdirected";
 /// How long a sender stays in the set.
 const KEPT: Duration = Duration::from_secs(10);
 const MACHINES_MAX: u32 = 64;
+/// Set of the MAC addresses of the hosts that relay such packets.
+pub(crate) const RELAYING_HOSTS: &str = "relaying_hosts";
+
+const OTHER_MAC: &str = "other_mac";
+const RELAY: &str = "relay_misdirected";
+/// The last four bytes of the destination MAC address, which the kernel compares faster than all six.
+const DESTINATION_END: RawField = RawField { base: Base::Link, offset: 2, len: 4 };
 
 impl Plan<'_> {
     pub(super) fn misdirected_set(&self) -> Set {
@@ -21,25 +37,70 @@ impl Plan<'_> {
             timeout: Timeout::All(KEPT),
             data: None,
             filled: ElementSource::ByPackets,
-            comment: "who sends to this host's own MAC address: hosts that relay, or a wrong ARP entry"
-                .into(),
+            comment: "machines that send VIP traffic to this host's own MAC address".into(),
             why: "Machines that have sent VIP traffic to this host's own MAC address.".into(),
             elements: Vec::new(),
         }
     }
 
-    /// Returns the first rule for accepted packets. ARP requests to this host's own MAC address are ignored, because
-    /// the reply corrects the entry.
-    pub(super) fn misdirected_rule(&self) -> Rule {
-        rule(
-            "Sent to this host's own MAC address, by a relaying host or by a router with a wrong neighbour \
-             entry.",
-            "sent to this host's own MAC address",
-            vec![
-                Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
-                Statement::Compare(Expr::Protocol, Op::Ne, ARP),
-                Statement::Update(MISDIRECTED.into(), Expr::Field(Field::EtherSaddr)),
-            ],
-        )
+    /// Returns the ingress rule that runs before the slice lookup.
+    pub(super) fn misdirected_rule(&self) -> Option<Rule> {
+        let cluster = Value::Raw(self.wanted.cluster_mac.0[2..].to_vec());
+        let statements =
+            vec![Statement::Compare(Expr::Raw(DESTINATION_END), Op::Ne, cluster), jump(OTHER_MAC)];
+        (!self.wanted.is_relay_mode()).then(|| rule("Not sent to the cluster MAC.", "", statements))
+    }
+
+    pub(super) fn misdirected_chains(&self) -> Vec<Chain> {
+        if self.wanted.is_relay_mode() {
+            return Vec::new();
+        }
+        let for_vip = self.versions().map(|of| rule("For a VIP.", "", vec![of.match_vip(), goto(RELAY)]));
+        let why = "Frames that are not addressed to the cluster MAC. Most are the host's own traffic.";
+        let relay = self.wanted.probes.iter().flat_map(|_| self.relay_misdirected()).collect();
+        vec![
+            chain(OTHER_MAC, "finds misdirected VIP traffic", why, for_vip.collect()),
+            chain(
+                RELAY,
+                "sends misdirected packets on to the cluster MAC",
+                "Packets for a VIP that are not addressed to the cluster MAC. The slice lookup follows.",
+                relay,
+            ),
+        ]
+    }
+
+    fn relay_misdirected(&self) -> Vec<Rule> {
+        let is_type = |kind| Statement::Compare(Expr::PacketType, Op::Eq, kind);
+        let to_relaying_host = || Statement::In(Expr::Field(Field::EtherDaddr), RELAYING_HOSTS.into());
+        vec![
+            rule("Another host has relayed it during a handover.", "", vec![from_peer(), back()]),
+            rule("Another director has forwarded it.", "", vec![from_director(), back()]),
+            rule(
+                "The switch has flooded a frame for another host, which will send it to the cluster MAC.",
+                "a second copy follows",
+                vec![is_type(PACKET_OTHER), to_relaying_host(), drop()],
+            ),
+            rule(
+                "Record the sender, so that the agent can warn about it.",
+                "sent to this host's own MAC address",
+                vec![
+                    is_type(PACKET_HOST),
+                    Statement::Update(MISDIRECTED.into(), Expr::Field(Field::EtherSaddr)),
+                ],
+            ),
+            rule(
+                "Send a copy to the other hosts, and treat the original as if it had been flooded.",
+                "relay to the cluster MAC",
+                vec![
+                    is_type(PACKET_HOST),
+                    to_relaying_host(),
+                    Statement::SetMac(Field::EtherDaddr, self.wanted.cluster_mac),
+                    Statement::SetMac(Field::EtherSaddr, self.wanted.interface_mac),
+                    Statement::Counter,
+                    Statement::DuplicateToIngress,
+                    Statement::SetPacketTypeOther,
+                ],
+            ),
+        ]
     }
 }

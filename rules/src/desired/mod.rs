@@ -7,6 +7,7 @@
 mod addresses;
 mod bridge;
 mod direct;
+mod echo;
 mod egress;
 mod fields;
 mod forward;
@@ -46,6 +47,7 @@ use std::{
 
 pub use self::direct::ForwardedConnection;
 pub(crate) use self::direct::{connection, connection_key};
+pub use self::echo::{ECHO_REPLY, ECHO_REQUEST};
 use self::fields::Client;
 pub(crate) use self::forward::{
     CONNECTIONS4, CONNECTIONS6, INHERITED4, INHERITED6, MORE_CONNECTIONS4, MORE_CONNECTIONS6,
@@ -54,7 +56,7 @@ pub use self::forward::{FORWARD_SLOTS, Forward, Forwarding, RealServer, ServerLo
 pub use self::gateway::{Gateway, gateway_mac};
 pub use self::lease::{Lease, Token};
 pub use self::local_clients::{CHECKS_GROUP, LOCAL_PRIORITY};
-pub(crate) use self::misdirected::MISDIRECTED;
+pub(crate) use self::misdirected::{MISDIRECTED, RELAYING_HOSTS};
 pub use self::multicast::{joined_group, macvlan_mac};
 pub use self::other_interfaces::MAX_INTERNAL_INTERFACES;
 pub use self::peer_directors::director_source_mac;
@@ -107,6 +109,8 @@ const ARRIVED_RELAYED: &str = "came_relayed";
 
 /// Packet type of frames sent to the interface's own MAC address (linux/if_packet.h).
 const PACKET_HOST: Value = Value::Named(0, "host");
+/// Packet type of frames sent to another unicast address, such as the cluster MAC.
+const PACKET_OTHER: Value = Value::Named(3, "other");
 const IPPROTO_ICMPV6: Value = Value::Named(58, "ipv6-icmp");
 const ND_SOLICIT: Value = Value::Named(135, "nd-neighbor-solicit");
 /// ICMPv6 types below 128 are errors, and the rest are informational (RFC 4443, 2.1). Type 128 is the echo request.
@@ -229,7 +233,7 @@ pub(crate) fn edits(from: &DesiredState, to: &DesiredState) -> Result<Vec<Vec<Ed
     }
     let lease = to.lease.map(|lease| lease::edit(Some(lease), to.longest_lease));
     let mut edits: Vec<Vec<Edit>> =
-        vec![remote_connections::edits(from, to).chain(probes::edit(from, to)).chain(lease).collect()];
+        vec![remote_connections::edits(from, to).chain(probes::edits(from, to)).chain(lease).collect()];
     for new in &to.services {
         let old = from.services.iter().find(|old| old.has_same_rules(new)).ok_or_else(|| new.name.clone())?;
         if old.slices != new.slices || old.routes != new.routes {
@@ -294,6 +298,7 @@ impl<'a> Plan<'a> {
         chains.extend(self.services());
         chains.extend(self.slice_states());
         chains.extend(self.relay_chains());
+        chains.extend(self.misdirected_chains());
         chains.extend(self.gateway_chains());
         chains.extend(self.reentered());
         chains.extend(self.hairpin_chains());
@@ -402,7 +407,12 @@ mod tests {
             just_moved: false,
             internal_interfaces: BTreeSet::new(),
             gossip: None,
-            probes: Some(Probes { port: 7946, hosts: [MacAddr([2, 0, 0, 0, 0, 2])].into(), traced: true }),
+            probes: Some(Probes {
+                port: 7946,
+                hosts: [MacAddr([2, 0, 0, 0, 0, 2])].into(),
+                traced: true,
+                ..Probes::default()
+            }),
             lease: None,
             longest_lease: Duration::from_millis(800),
             token: Token::default(),

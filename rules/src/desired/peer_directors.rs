@@ -19,6 +19,11 @@ pub fn director_source_mac(own: MacAddr) -> MacAddr {
     MacAddr([FIRST[0], FIRST[1], c, d, e, f])
 }
 
+/// Matches frames that another director has forwarded to this host as a real server.
+pub(super) fn from_director() -> Statement {
+    Statement::Compare(Expr::Raw(SOURCE), Op::Eq, Value::Raw(FIRST.to_vec()))
+}
+
 impl Plan<'_> {
     /// Returns the rule that runs before the fast path if other directors may forward their clients to this host.
     pub(super) fn peer_director_rule(&self) -> Option<Rule> {
@@ -31,7 +36,7 @@ impl Plan<'_> {
                 vec![
                     // This is cheaper than comparing the MAC address, and no client frame has this packet type.
                     Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
-                    Statement::Compare(Expr::Raw(SOURCE), Op::Eq, Value::Raw(FIRST.to_vec())),
+                    from_director(),
                     goto(LOCAL),
                 ],
             )

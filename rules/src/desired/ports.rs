@@ -355,20 +355,14 @@ impl Plan<'_> {
             // Delivery probes traverse this chain if the service covers all ports of a VIP, or is a catch-all service
             // that hashes ports.
             let all = service.ports.is_none() || service.matches_all_ports();
-            let v4 = self.accept_probes_rule(Field::IpSaddr).filter(|_| all && !self.vips4.is_empty());
-            let v6 = self.accept_probes_rule(Field::Ip6Saddr).filter(|_| all && !self.vips6.is_empty());
+            let sources = self.versions().map(|of| if of.is_v4 { Field::IpSaddr } else { Field::Ip6Saddr });
+            let probes = sources.filter(|_| all).flat_map(|from| self.probe_rules(from)).collect();
             [
                 chain(
                     &service.chain(),
                     "slices of a service",
                     "Slow path for this service.",
-                    looks(
-                        service,
-                        SOURCE4,
-                        SOURCE6,
-                        "the source says whose",
-                        v4.into_iter().chain(v6).collect(),
-                    ),
+                    looks(service, SOURCE4, SOURCE6, "the source says whose", probes),
                 ),
                 chain(
                     &service.errors_chain(),

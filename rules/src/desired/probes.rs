@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{
-    DELIVERED, DesiredState, Forwarding, Plan, VIPS4, VIPS6, accept,
+    DELIVERED, DesiredState, Forwarding, Plan, RELAYING_HOSTS, VIPS4, VIPS6, accept,
     direct::LOCAL,
     fields::{DESTINATION_OPTIONS, IP, IP4_FIRST, IP6, IP6_NEXT},
     goto, hooked, rule,
@@ -31,7 +31,7 @@ const HOSTS_MAX: usize = 1024;
 const IP4_WITH_OPTION: u8 = 0x46;
 /// Maximum number of probes accepted per second. This is far more than all hosts send, yet cheap for the receiver to
 /// process.
-const PER_SECOND: u32 = 100;
+pub(super) const PER_SECOND: u32 = 100;
 
 /// Describes the delivery probes to accept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,35 +40,36 @@ pub struct Probes {
     pub port: u16,
     /// The other hosts' own MAC addresses.
     pub hosts: BTreeSet<MacAddr>,
+    /// The MAC addresses of the hosts that relay misdirected packets, including this one. Empty if none do.
+    pub relaying: BTreeSet<MacAddr>,
     /// Whether the kernel records probes that reach the input rules. This adds a chain to the path of every packet on
     /// the host.
     pub traced: bool,
 }
 
-impl Probes {
-    fn elements(&self) -> impl Iterator<Item = Element> {
-        self.hosts.iter().take(HOSTS_MAX).map(|mac| Element {
-            key: Key::Mac(*mac),
-            timeout: None,
-            data: None,
-        })
-    }
+fn elements(hosts: &BTreeSet<MacAddr>) -> Vec<Element> {
+    let element = |mac: &MacAddr| Element { key: Key::Mac(*mac), timeout: None, data: None };
+    hosts.iter().take(HOSTS_MAX).map(element).collect()
 }
 
-/// Returns the edit that updates the set of probing hosts.
-pub(super) fn edit(from: &DesiredState, to: &DesiredState) -> Option<Edit> {
-    let (from, to) = from.probes.as_ref().zip(to.probes.as_ref())?;
-    let new = |of: &Probes, than: &Probes| {
-        let known: Vec<Element> = than.elements().collect();
-        of.elements().filter(|element| !known.contains(element)).collect()
+/// Returns the edits that update the sets of hosts.
+pub(super) fn edits(from: &DesiredState, to: &DesiredState) -> Vec<Edit> {
+    let Some((from, to)) = from.probes.as_ref().zip(to.probes.as_ref()) else { return Vec::new() };
+    let edit = |set: &str, from: &BTreeSet<MacAddr>, to: &BTreeSet<MacAddr>| {
+        let (out, into) = (elements(&(from - to)), elements(&(to - from)));
+        Edit { set: set.into(), key: KeyType::Mac, flush: false, out, into }
     };
-    Some(Edit { set: HOSTS.into(), key: KeyType::Mac, flush: false, out: new(from, to), into: new(to, from) })
+    vec![edit(HOSTS, &from.hosts, &to.hosts), edit(RELAYING_HOSTS, &from.relaying, &to.relaying)]
 }
 
 impl Plan<'_> {
-    /// Returns the rule that accepts probes at the start of the slow path. `from` is the source address field, which
-    /// selects the IP version.
-    pub(super) fn accept_probes_rule(&self, from: Field) -> Option<Rule> {
+    /// Returns the rules for probes at the start of the slow path. `from` is the source address field, which selects the
+    /// IP version.
+    pub(super) fn probe_rules(&self, from: Field) -> Vec<Rule> {
+        self.echo_rules().into_iter().chain(self.accept_probes_rule(from)).collect()
+    }
+
+    fn accept_probes_rule(&self, from: Field) -> Option<Rule> {
         let port = self.wanted.probes.as_ref()?.port;
         let (protocol, set) = if from == Field::IpSaddr { (IP, PROBE_SETS[0]) } else { (IP6, PROBE_SETS[1]) };
         // Probes must not be forwarded to the real servers of a service that covers their port.
@@ -88,20 +89,34 @@ impl Plan<'_> {
         ))
     }
 
-    /// Builds the set of hosts whose probes are accepted.
-    pub(super) fn probing_hosts(&self) -> Option<Set> {
-        let probes = self.wanted.probes.as_ref()?;
-        Some(Set {
-            name: HOSTS.into(),
+    /// Builds the sets of the hosts' MAC addresses.
+    pub(super) fn host_sets(&self) -> Vec<Set> {
+        let Some(probes) = &self.wanted.probes else { return Vec::new() };
+        let set = |name: &str, hosts, comment: &str, why: &str| Set {
+            name: name.into(),
             key: KeyType::Mac,
             size: Some(HOSTS_MAX as u32),
             timeout: Timeout::Never,
             data: None,
             filled: ElementSource::ByCommits,
-            comment: "the other hosts' own MAC addresses; the agent keeps it".into(),
-            why: "The MAC addresses of the other hosts, from which delivery probes are accepted.".into(),
-            elements: probes.elements().collect(),
-        })
+            comment: comment.into(),
+            why: why.into(),
+            elements: elements(hosts),
+        };
+        vec![
+            set(
+                HOSTS,
+                &probes.hosts,
+                "the other hosts' own MAC addresses; the agent keeps it",
+                "The MAC addresses of the other hosts, from which delivery probes are accepted.",
+            ),
+            set(
+                RELAYING_HOSTS,
+                &probes.relaying,
+                "hosts that relay misdirected packets",
+                "The MAC addresses of the hosts that relay misdirected packets, including this one.",
+            ),
+        ]
     }
 
     /// Builds the sets of the addresses whose probes reached `place`.

@@ -5,9 +5,9 @@
 //! from another host's MAC address has already been distributed, and is not distributed again.
 
 use super::{
-    HOSTS, INCOMING, LEASED, MOVING, ND_SOLICIT, PACKET_HOST, Plan, RELAYING, SHARED, SUCCESSOR, Service,
-    SliceState, TAKING, TARGETS6, WITH_PORTS, accept, chain, drop, fields::*, goto, jump, rule,
-    slice_state::later_fragment,
+    HOSTS, INCOMING, LEASED, MOVING, ND_SOLICIT, PACKET_HOST, PACKET_OTHER, Plan, RELAYING, SHARED,
+    SUCCESSOR, Service, SliceState, TAKING, TARGETS6, WITH_PORTS, accept, chain, drop, fields::*, goto, jump,
+    rule, slice_state::later_fragment,
 };
 use crate::model::*;
 
@@ -23,7 +23,6 @@ const COPY_SYN: &str = "copy-syn";
 const OTHER_MAC: &str = "other_mac";
 
 const PACKET_BROADCAST: Value = Value::Named(1, "broadcast");
-const PACKET_OTHER: Value = Value::Named(3, "other");
 
 /// The TCP urgent pointer, which is zero in a SYN. In the copies for previous owners it holds [`COPY_TAG`], because a
 /// host that is about to take a slice back could not otherwise tell them from a SYN that it must accept.
@@ -79,9 +78,10 @@ impl Plan<'_> {
     }
 
     /// Returns the first rule for accepted packets.
-    pub(super) fn drop_own_packets(&self) -> Rule {
+    pub(super) fn drop_own_packets(&self) -> Option<Rule> {
         let why = "A local client's packet that came here only to be sent to other hosts.";
-        rule(why, "", vec![Statement::Compare(Expr::PacketType, Op::Eq, PACKET_OTHER), drop()])
+        let is_own = Statement::Compare(Expr::PacketType, Op::Eq, PACKET_OTHER);
+        self.wanted.is_relay_mode().then(|| rule(why, "", vec![is_own, drop()]))
     }
 
     pub(super) fn relay_chains(&self) -> Vec<Chain> {
@@ -152,6 +152,14 @@ impl Plan<'_> {
             "",
             vec![from_peer(), Statement::TcpNotSyn, goto(&service.object_name(TO_NEW_OWNER))],
         );
+        let to_real_server = self.is_mixed(service).then(|| {
+            rule(
+                "Connections to real servers move with the slice, so the owner no longer forwards them.",
+                "",
+                vec![from_peer(), Statement::TcpNotSyn, goto(&service.object_name(SHARED))],
+            )
+        });
+        let incoming = [Vec::from_iter(to_real_server), existing.clone()].concat();
         let as_own = Statement::SetMac(Field::EtherSaddr, self.wanted.interface_mac);
         vec![
             chain(
@@ -165,8 +173,8 @@ impl Plan<'_> {
             entry(SUCCESSOR, vec![holders(), to(SUCCESSOR)]),
             entry(TAKING, vec![holders(), to(SHARED)]),
             entry(MOVING, vec![holders(), owner(), to(MOVING)]),
-            entry(RELAYING, [vec![follow_syn], existing.clone(), vec![holders(), to(RELAYING)]].concat()),
-            entry(INCOMING, [existing, vec![holders(), from_owner(), owner(), to(MOVING)]].concat()),
+            entry(RELAYING, [vec![follow_syn], existing, vec![holders(), to(RELAYING)]].concat()),
+            entry(INCOMING, [incoming, vec![holders(), from_owner(), owner(), to(MOVING)]].concat()),
         ]
     }
 
@@ -289,10 +297,10 @@ impl Plan<'_> {
     }
 }
 
-fn from_peer() -> Statement {
+pub(super) fn from_peer() -> Statement {
     Statement::In(Expr::Field(Field::EtherSaddr), HOSTS.into())
 }
 
-fn back() -> Statement {
+pub(super) fn back() -> Statement {
     Statement::Verdict(Verdict::Return)
 }

@@ -6,6 +6,8 @@ use super::{PACKET_HOST, Plan, chain, drop, fields::*, goto, rule};
 use crate::model::*;
 
 const ROUTED: &str = "routed";
+/// `RTN_UNICAST` (linux/rtnetlink.h).
+const OTHER_MACHINE: Value = Value::Named4(1, "unicast");
 
 /// Sets of the IPv4 and IPv6 destinations of packets that were dropped because `router` is off.
 pub(crate) const TRANSIT: [&str; 2] = ["not_routed4", "not_routed6"];
@@ -54,11 +56,27 @@ impl Plan<'_> {
     pub(super) fn for_router(&self) -> Option<Rule> {
         let for_cluster =
             Statement::Compare(Expr::Field(Field::EtherDaddr), Op::Eq, Value::Mac(self.wanted.cluster_mac));
-        self.wanted.router.then(|| {
+        (self.wanted.router && !self.wanted.is_relay_mode()).then(|| {
             rule(
                 "The VIP is a gateway, so one host forwards each packet for another address.",
                 "to other addresses",
                 vec![Statement::Compare(Expr::PacketType, Op::Ne, PACKET_HOST), for_cluster, goto(ROUTED)],
+            )
+        })
+    }
+
+    /// Returns the same rule for relay mode and one IP version. Clients send to this host's own MAC address there, so only
+    /// the destination tells their packets from the host's own traffic.
+    pub(super) fn for_relaying_router(&self, protocol: Value) -> Option<Rule> {
+        (self.wanted.router && self.wanted.is_relay_mode()).then(|| {
+            rule(
+                "The VIP is a gateway, so one host forwards each packet that is not for a local address.",
+                "to other addresses",
+                vec![
+                    Statement::Compare(Expr::Protocol, Op::Eq, protocol),
+                    Statement::Compare(Expr::DestinationType, Op::Eq, OTHER_MACHINE),
+                    goto(ROUTED),
+                ],
             )
         })
     }

@@ -94,7 +94,7 @@ impl Plan<'_> {
                 elements: Vec::new(),
             });
         }
-        sets.extend(self.probing_hosts());
+        sets.extend(self.host_sets());
         sets.extend(self.probe_sets("in by the service device"));
         sets.push(self.misdirected_set());
         sets.push(self.hairpin_set());

@@ -63,7 +63,7 @@ impl Plan<'_> {
     }
 
     /// Whether a service can have some TCP connections on this host and others on real servers behind it.
-    fn is_mixed(&self, service: &Service) -> bool {
+    pub(super) fn is_mixed(&self, service: &Service) -> bool {
         let forward = self.wanted.forward_of(service);
         service.tracked && forward.is_some_and(|forward| forward.method == Forwarding::Direct)
     }
@@ -126,17 +126,12 @@ impl Plan<'_> {
         rules.extend((!self.vips6.is_empty()).then(|| as_own(IP6)));
         rules.push(rule("ARP goes to the macvlan interface.", "", vec![to_shared, accept()]));
         let (comment, why) = ("accepted: in by the service device", "Accepted packets.");
-        let guard =
-            if self.wanted.is_relay_mode() { self.drop_own_packets() } else { self.misdirected_rule() };
+        let guard = Vec::from_iter(self.drop_own_packets());
         match self.direct_dispatch_rules() {
-            None => {
-                rules.insert(0, guard);
-                vec![chain(DELIVERED, comment, why, rules)]
-            }
-            Some(mut first) => {
-                first.insert(0, guard);
+            None => vec![chain(DELIVERED, comment, why, [guard, rules].concat())],
+            Some(first) => {
                 let comment = "accepted: to real servers, or in by the service device";
-                let mut chains = vec![chain(DELIVERED, comment, why, first)];
+                let mut chains = vec![chain(DELIVERED, comment, why, [guard, first].concat())];
                 chains.extend(self.direct_chains(rules));
                 chains
             }

@@ -46,6 +46,10 @@ pub enum Statement {
     SetMacFrom(Field, Expr, String),
     /// `meta pkttype set host`: treats the frame as if it had been sent to this host's own address.
     SetPacketTypeHost,
+    /// `meta pkttype set other`: treats the frame as if it had been sent to another machine's address.
+    SetPacketTypeOther,
+    /// `ether daddr set ether saddr`: addresses the frame to its sender.
+    AddressToSender,
     /// `meta mark set number`.
     SetMark(u32),
     /// `meta priority set number`.
@@ -153,6 +157,8 @@ pub enum Expr {
     Priority,
     /// `fib saddr . iif oif`: whether the route to the packet's source uses the interface that the packet arrived on.
     ReversePath,
+    /// `fib daddr type`: whether the packet's destination is local, a broadcast address or another machine.
+    DestinationType,
     /// `meta l4proto`: the protocol after IPv6's extension headers.
     L4Proto,
     /// `meta pkttype`: whether the frame was addressed to this host, to broadcast, to a multicast group or to another
@@ -272,6 +278,8 @@ pub enum Value {
     Named(u8, &'static str),
     /// A two-byte value with its symbolic name in nft.
     Named2(u16, &'static str),
+    /// A four-byte value in host byte order, with its symbolic name in nft.
+    Named4(u32, &'static str),
     /// A 16-bit number.
     Number2(u16),
     /// A number in host byte order, printed in hexadecimal.

@@ -30,8 +30,7 @@ impl Netfilter {
         Ok(probed)
     }
 
-    /// Reads the MAC addresses of machines that recently sent VIP traffic to this host's own MAC address. This includes
-    /// hosts that are relaying.
+    /// Reads the MAC addresses of machines that recently sent VIP traffic to this host's own MAC address.
     pub fn misdirected_senders(&mut self) -> Result<Vec<MacAddr>, Error> {
         let home = self.table_id(Family::Netdev);
         let elements = read::elements(&mut self.socket, home, MISDIRECTED)?;

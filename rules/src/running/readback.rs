@@ -8,8 +8,8 @@ use std::{
 use super::renewal;
 use crate::{
     desired::{
-        EGRESS, HOLDERS, HOSTS, LEASE, Lease, RELAYS, REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6, Route,
-        SLICES, Service, SliceState, Token, kind_and_service,
+        EGRESS, HOLDERS, HOSTS, LEASE, Lease, RELAYING_HOSTS, RELAYS, REMOTE_CONNECTIONS4,
+        REMOTE_CONNECTIONS6, Route, SLICES, Service, SliceState, Token, kind_and_service,
     },
     model::{Family, MacAddr},
     netlink::{Error, Netfilter, Socket, TableId, keys, read},
@@ -26,6 +26,8 @@ pub struct ReadBack {
     pub elsewhere: BTreeSet<(IpAddr, u16)>,
     /// The hosts whose delivery probes are let through.
     pub hosts: BTreeSet<MacAddr>,
+    /// The hosts that relay misdirected packets.
+    pub relaying: BTreeSet<MacAddr>,
     /// The lease, with its remaining time according to the kernel and its wall-clock deadline.
     pub lease: Option<Lease>,
     /// The token that the rules use to recognise renewal frames.
@@ -49,16 +51,18 @@ fn read_back(socket: &mut Socket, home: TableId<'_>) -> Result<Option<ReadBack>,
     }
     let sets = read::sets(socket, home)?;
     let (mut services, mut elsewhere) = (BTreeMap::new(), BTreeSet::new());
-    let mut hosts = BTreeSet::new();
+    let (mut hosts, mut relaying) = (BTreeSet::new(), BTreeSet::new());
     let mut routes: BTreeMap<String, BTreeMap<u32, Route>> = BTreeMap::new();
     for set in &sets {
         if [REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6].contains(&set.name.as_str()) {
             let clients = read::elements(socket, home, &set.name)?;
             elsewhere.extend(clients.keys().filter_map(|key| keys::client(key)));
         }
-        if set.name == HOSTS {
-            let found = read::elements(socket, home, HOSTS)?;
-            hosts.extend(found.keys().filter_map(|key| Some(MacAddr(key.as_slice().try_into().ok()?))));
+        for (name, macs) in [(HOSTS, &mut hosts), (RELAYING_HOSTS, &mut relaying)] {
+            if set.name == name {
+                let found = read::elements(socket, home, name)?;
+                macs.extend(found.keys().filter_map(|key| Some(MacAddr(key.as_slice().try_into().ok()?))));
+            }
         }
         let (kind, name) = kind_and_service(&set.name);
         if kind == RELAYS || HOLDERS.contains(&kind) {
@@ -75,7 +79,7 @@ fn read_back(socket: &mut Socket, home: TableId<'_>) -> Result<Option<ReadBack>,
     let lease = renewal::remaining_lease(&sets, &read::remaining_timeouts(socket, home, LEASE)?);
     // The token is the only 8-byte comparison in that chain.
     let token = read::first_cmp_constant(socket, home, EGRESS)?.map(Token::new);
-    Ok(Some(ReadBack { services, routes, elsewhere, hosts, lease, token }))
+    Ok(Some(ReadBack { services, routes, elsewhere, hosts, relaying, lease, token }))
 }
 
 fn number(key: &[u8]) -> Option<u32> {

@@ -138,6 +138,7 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
                 probes: (which & 8 == 0).then(|| Probes {
                     port: seed as u16,
                     hosts: [MacAddr(cluster_mac)].into(),
+                    relaying: Default::default(),
                     traced: seed % 2 == 0,
                 }),
                 gossip: remote_connections.first().map(|&end| SocketAddr::from(end)),

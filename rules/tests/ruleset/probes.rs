@@ -27,8 +27,12 @@ fn accepts_peer_probes_in_any_slice() {
         for affinity in [Affinity::Client, Affinity::ClientPort] {
             for (from, fate) in [(PROBE_MAC, Accepted), (SENTINEL_MAC, Dropped)] {
                 host.wanted.services[0].affinity = affinity;
-                host.wanted.probes =
-                    Some(Probes { port: PORT, hosts: [MacAddr(from)].into(), traced: false });
+                host.wanted.probes = Some(Probes {
+                    port: PORT,
+                    hosts: [MacAddr(from)].into(),
+                    relaying: Default::default(),
+                    traced: false,
+                });
                 host.netfilter.install(&ruleset(&host.wanted)).unwrap();
                 for frame in probes(PORT) {
                     assert_eq!(host.outcome(&frame), fate, "{affinity:?}, from {from:02x?}: {frame:02x?}");
@@ -49,7 +53,12 @@ fn probe_senders_update_without_reinstall() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Foreign, true);
         let probes_of = |from: &[[u8; 6]]| {
-            Some(Probes { port: PORT, hosts: from.iter().copied().map(MacAddr).collect(), traced: false })
+            Some(Probes {
+                port: PORT,
+                hosts: from.iter().copied().map(MacAddr).collect(),
+                relaying: Default::default(),
+                traced: false,
+            })
         };
         host.wanted.probes = probes_of(&[SENTINEL_MAC]);
         host.netfilter.install(&ruleset(&host.wanted)).unwrap();
@@ -90,8 +99,12 @@ fn probes_stay_local_when_all_ports_are_forwarded() {
                 slots6: vec![1],
                 persistence: None,
             }];
-            host.wanted.probes =
-                Some(Probes { port: PORT, hosts: [MacAddr(PROBE_MAC)].into(), traced: true });
+            host.wanted.probes = Some(Probes {
+                port: PORT,
+                hosts: [MacAddr(PROBE_MAC)].into(),
+                relaying: Default::default(),
+                traced: true,
+            });
             host.netfilter.install(&ruleset(&host.wanted)).unwrap();
             // The frames have invalid checksums, which would make conntrack ignore them.
             std::fs::write("/proc/sys/net/netfilter/nf_conntrack_checksum", "0").unwrap();

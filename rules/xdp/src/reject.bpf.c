@@ -44,7 +44,9 @@ struct settings {
     u8 has4, has6, many4, many6;
     // Ports count: there are services by port, or the rest goes by client and port.
     u8 by_port;
-    u8 padding[7];
+    u8 padding[3];
+    // The last four bytes of the cluster MAC.
+    u32 mac_end;
 };
 
 struct service {
@@ -199,6 +201,9 @@ INLINE int reject(struct xdp_md *ctx) {
     u32 zero = 0;
     struct settings *set = map_lookup(&settings, &zero);
     if (!set)
+        return XDP_PASS;
+    // The rules relay misdirected packets.
+    if (*(u32 *)(data + 2) != set->mac_end)
         return XDP_PASS;
 
     const u8 *ip = data + ETH_HEADER;

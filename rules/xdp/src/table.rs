@@ -25,7 +25,8 @@ pub(crate) struct Settings {
     many4: u8,
     many6: u8,
     by_port: u8,
-    padding: [u8; 7],
+    padding: [u8; 3],
+    mac_end: u32,
 }
 
 impl Settings {
@@ -152,7 +153,9 @@ fn settings(wanted: &DesiredState, by_port: bool) -> Settings {
     };
     let ((vip4, has4, many4), (vip6, has6, many6)) = (of(true), of(false));
     let (slices, seed, by_port) = (wanted.slices, wanted.seed, u8::from(by_port));
-    Settings { slices, seed, vip4: vip4[0], vip6, has4, has6, many4, many6, by_port, ..Settings::default() }
+    let [_, _, mac_end @ ..] = wanted.cluster_mac.0;
+    let (vip4, mac_end) = (vip4[0], u32::from_ne_bytes(mac_end));
+    Settings { slices, seed, vip4, vip6, has4, has6, many4, many6, by_port, mac_end, ..Settings::default() }
 }
 
 /// Returns the VIPs whose packets the program filters. VIPs that have a dedicated service for all ports are left to the

@@ -250,7 +250,7 @@ fn all_hosts_report_router_bypassing_cluster_mac() -> Result<()> {
         let clients = if vip.is_ipv4() { (50, 0) } else { (0, 50) };
         let watch = Prober::new(lab.clients(), clients.0, clients.1).watch(EVERY)?;
         wait_all_warn(&lab, &["sends VIP traffic to this host's own MAC address"])?;
-        ensure!(watch.stop()?.lost() > 0, "the other host got its clients' packets too");
+        watch.stop()?.ensure_no_duplicates("while h1 relays")?;
         lab.router().ip(&format!("neigh del {vip} dev eth0"))?;
         wait_no_warning(&lab, "own MAC address")?;
     }

@@ -230,6 +230,26 @@ fn segments_are_independent() -> Result<()> {
     lab.wait_until("h2 is restored", PATIENCE, || ensure_restored(h2, &before[1]).map(|()| true)).map(drop)
 }
 
+#[test]
+#[ignore = "needs root"]
+fn both_segments_work_in_relay_mode() -> Result<()> {
+    let segments = Segments::build()?;
+    let lab = &segments.lab;
+    lab.switch().make_strict(lab.hosts())?;
+    for (n, host) in (11..).zip(lab.hosts()) {
+        lab.switch().netns().ip(&format!("link set dmz-{n} type bridge_slave flood off"))?;
+        host.write_config(&Plan::hosts(2).lease("3s").link("relay").config)?;
+        fs::write(host.dir().join("dmz.yaml"), DMZ.replace("timing:", "link: relay\ntiming:"))?;
+    }
+    let _dmz = [start_dmz(lab.host(1))?, start_dmz(lab.host(2))?];
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    segments.dmz_is_served_by(&["h1", "h2"])?;
+    dmz(lab.host(1), "drain")?;
+    segments.dmz_is_served_by(&["h2"])?;
+    segments.first_is_untouched("after a drain")
+}
+
 /// This is what happens at boot and at shutdown.
 #[test]
 #[ignore = "needs root"]

@@ -342,6 +342,7 @@ fn only_owner_replies_to_packets_sent_to_host_mac() -> Result<()> {
     let _servers = lab.hosts().iter().map(|host| host.start_server(PORT)).collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
+    crate::relay::misdirected::wait_until_relaying(&lab)?;
     let wire = Injector::open(lab.neighbour(), "eth0")?;
     let us = mac(addr::NEIGHBOUR_MAC);
     for client in neighbour_v4(20) {
@@ -350,10 +351,8 @@ fn only_owner_replies_to_packets_sent_to_host_mac() -> Result<()> {
         let answer = lab.host(1).onemac(&["owner", &IpAddr::V4(client).to_string(), "--json"])?;
         let owner: Value = serde_json::from_str(&answer.stdout)?;
         let owner = owner["owner"].as_str().context("no owner")?.to_owned();
-        for host in lab.hosts() {
-            let to = (addr::VIP4.into(), PORT);
-            wire.send(&udp_datagram(us, mac(&host.mac()), (client.into(), port), to, b"whose?"))?;
-        }
+        let (host, to) = (lab.host(usize::from(client.octets()[3] % 3) + 1), (addr::VIP4.into(), PORT));
+        wire.send(&udp_datagram(us, mac(&host.mac()), (client.into(), port), to, b"whose?"))?;
         // Only the owner may reply. A reply from another host would arrive before the owner's next one.
         let mut buffer = [0; 64];
         for round in ["to the own MAC addresses", "as a client does"] {

@@ -103,12 +103,7 @@ fn truncate_to_screen(lines: Vec<String>, Screen { width, height }: Screen) -> V
 }
 
 fn heading(s: &Status) -> Vec<String> {
-    let vip = |vip| match s.receivers.as_ref().and_then(|receivers| receivers.get(vip)) {
-        Some(host) => format!("{vip} via {host}"),
-        None => vip.to_string(),
-    };
-    let vips: Vec<String> = s.vips.iter().map(vip).collect();
-    let link = if s.receivers.is_some() { "link relay".into() } else { format!("MAC {}", s.mac) };
+    let (vips, link) = (s.describe_vips(), s.describe_link());
     vec![
         format!("cluster {}  VIP {}  {link}", s.cluster, join_abbreviated(&vips)),
         format!("host    {}  {}  {}  lease {} ms", s.host, s.state, membership(s), s.lease_ms),

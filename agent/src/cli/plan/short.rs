@@ -52,7 +52,8 @@ impl Plan {
 }
 
 fn describe_interface(link: &Link) -> String {
-    format!("{} ({} on {}), MAC address {}", link.name, link.kind, link.on, link.mac)
+    let mac = if link.relay { format!("of {} (relay mode)", link.on) } else { link.mac.clone() };
+    format!("{} ({} on {}), MAC address {mac}", link.name, link.kind, link.on)
 }
 
 #[cfg(test)]

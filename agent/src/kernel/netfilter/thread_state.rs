@@ -73,7 +73,7 @@ impl State {
                 Leftover { services: left.services.clone(), lease_until: left.lease.and_then(lease_expiry) };
             wanted.remote_connections = left.elsewhere;
             if let Some(probes) = &mut wanted.probes {
-                probes.hosts = left.hosts;
+                (probes.hosts, probes.relaying) = (left.hosts, left.relaying);
             }
             for service in &mut wanted.services {
                 service.slices = left.services.get(&service.name).cloned().unwrap_or_default();
@@ -147,6 +147,13 @@ impl State {
                         self.write(&from);
                     }
                 }
+                Request::RelayingHosts(hosts) => {
+                    let from = self.wanted.clone();
+                    self.wanted.probes.iter_mut().for_each(|probes| probes.relaying.clone_from(&hosts));
+                    if self.wanted != from {
+                        self.write(&from);
+                    }
+                }
                 Request::ProbeCounters { trace, done } => drop(done.send(self.probed(trace))),
                 Request::Finish { done } => drop(done.send(())),
                 Request::Renewed => self.renewed(),
@@ -189,7 +196,7 @@ impl State {
         // The current forwards have more up-to-date real server state than the configuration.
         wanted.forwards = merge_forwards(std::mem::take(&mut self.wanted.forwards), &wanted.forwards);
         if let Some((new, old)) = wanted.probes.as_mut().zip(self.wanted.probes.take()) {
-            (new.hosts, new.traced) = (old.hosts, old.traced);
+            (new.hosts, new.relaying, new.traced) = (old.hosts, old.relaying, old.traced);
         }
         self.wanted = wanted;
         take_priority_for(&self.wanted);
@@ -357,8 +364,7 @@ impl State {
         }
     }
 
-    /// Warns about machines that send client packets to this host's own MAC address, so that the other hosts never
-    /// receive them.
+    /// Warns about machines that send client packets to this host's own MAC address.
     fn check_misdirected(&mut self) {
         let Ok(mut senders) = self.rules.misdirected_senders() else { return };
         // Ignore cluster hosts, which relay packets for slices that are being handed over.
@@ -366,11 +372,16 @@ impl State {
         let Some(first) = senders.first() else {
             return self.shared.warnings.clear(MISDIRECTED);
         };
+        let consequence = match self.wanted.probes.as_ref().is_some_and(|probes| !probes.relaying.is_empty())
+        {
+            true => "this host has to relay it, and all of those clients depend on this host",
+            false => "the clients of the other hosts get no reply",
+        };
         self.shared.warnings.raise(
             MISDIRECTED,
             format!(
                 "{first} sends VIP traffic to this host's own MAC address instead of the cluster MAC, so \
-                 the clients of the other hosts get no reply"
+                 {consequence}"
             ),
             format!(
                 "clear the ARP and neighbour entries for the VIPs on that machine, which is probably a \

@@ -50,7 +50,6 @@ impl<T: Display> Display for Text<T> {
 /// Renders the complete page.
 pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
     let s = status;
-    let vips: Vec<String> = s.vips.iter().map(ToString::to_string).collect();
     let troubles = group_warnings(s);
     format!(
         r#"<!doctype html>
@@ -70,7 +69,7 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
 <main>
 <header>
 <h1>{cluster}</h1>
-<p>{vips} <span class="mac">MAC {mac}</span></p>
+<p>{vips} <span class="mac">{link}</span></p>
 </header>
 {verdict}{problems}
 <section class="rings" aria-label="Share of clients per host">
@@ -99,8 +98,8 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
 "#,
         cluster = Text(&s.cluster),
         host = Text(&s.host),
-        vips = Text(vips.join(" ")),
-        mac = Text(&s.mac),
+        vips = Text(s.describe_vips().join(" ")),
+        link = Text(s.describe_link()),
         verdict = verdict(s, troubles.len()),
         problems = troubles.iter().map(problem).collect::<String>(),
         rings = s.services.iter().map(|service| ring(s, service)).collect::<String>(),

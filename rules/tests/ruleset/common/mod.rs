@@ -104,6 +104,7 @@ pub fn wanted(vips: &[&str]) -> DesiredState {
         probes: Some(Probes {
             port: 7946,
             hosts: [MacAddr([0x52, 0x54, 0, 0x12, 0x34, 0x57])].into(),
+            relaying: Default::default(),
             traced: false,
         }),
         lease: Some(lease()),
@@ -313,6 +314,19 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
                 services: vec![catch_all().owning([1, 6, 11])],
                 lease: None,
                 indexes: onemac_rules::Indexes { interface: 2, macvlan_on_bridge: Some(5), macvlan: 5 },
+                ..wanted(&["192.0.2.53", "2001:db8::53"])
+            },
+        ),
+        (
+            "relay",
+            DesiredState {
+                slices: 16,
+                router: true,
+                lease: Some(golden_lease()),
+                services: vec![Service {
+                    routes: Some(Default::default()),
+                    ..catch_all().owning([1, 6, 11])
+                }],
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),

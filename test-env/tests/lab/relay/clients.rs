@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::Prober;
 use onemac_test_env::{
-    Capture, Host, Lab, client_v4, client_v6, frames, neighbour_v4, neighbour_v6, query_udp,
+    Capture, Host, Lab, addr, client_v4, client_v6, frames, neighbour_v4, neighbour_v6, query_udp,
 };
 
 use super::{PATIENCE, VIPS, plan, receiver};
@@ -38,6 +38,10 @@ fn neighbours_are_served_and_see_no_other_clients() -> Result<()> {
     }
     let text = lab.host(1).onemac(&["status"])?.stdout;
     ensure!(text.contains("192.0.2.53 via h1"), "{text}");
+    let file = lab.host(1).config_path().display().to_string();
+    let program = lab.host(1).binary_path()?.display().to_string();
+    let text = lab.host(1).netns().run(&program, &["plan", &file, "--host", "h1", "--short"])?;
+    ensure!(text.contains("MAC address of eth0 (relay mode)") && !text.contains(addr::CLUSTER_MAC), "{text}");
     Ok(())
 }
 

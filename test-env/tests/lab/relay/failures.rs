@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::tcp::{ConnectionPool, Load};
-use onemac_test_env::{Host, Lab, addr};
+use onemac_test_env::{Capture, Frame, Host, Lab, addr, frames};
 
 use super::{EVERY, PATIENCE, VIPS, plan, prober, router_uses};
 
@@ -70,15 +70,24 @@ fn hung_receiver_is_replaced_without_duplicates() -> Result<()> {
     lab.host(1).signal_agent(Signal::SIGSTOP)?;
     lab.wait_until("the router uses h2", PATIENCE, || router_uses(&lab, addr::VIP4.into(), lab.host(2)))?;
     lab.wait_served("while h1 hangs", &["h2", "h3"])?;
+    // h1 must not answer ARP without a lease.
+    let replies = Capture::start(lab.router(), "eth0")?;
+    lab.router().ip("neigh flush dev eth0")?;
+    lab.wait_served("after a new ARP request", &["h2", "h3"])?;
+    let from_h1 = |frame: &&Frame| {
+        frames::mac_addresses(&frame.data).is_some_and(|(from, _)| from == frames::mac(&lab.host(1).mac()))
+    };
+    let claims_vip =
+        |frame: &Frame| frames::arp(&frame.data).is_some() && frame.data[28..32] == addr::VIP4.octets();
+    let claims: Vec<Frame> = replies.stop()?.into_iter().filter(claims_vip).collect();
+    ensure!(!claims.is_empty() && claims.iter().find(from_h1).is_none(), "{claims:?}");
     lab.host(1).signal_agent(Signal::SIGCONT)?;
     lab.wait_served("afterwards", &["h1", "h2", "h3"])?;
     watch.stop()?.ensure_no_duplicates("while h1 hung")
 }
 
-#[test]
-#[ignore = "needs root"]
-fn failed_check_moves_clients() -> Result<()> {
-    let mut plan = plan(2);
+fn failed_check(hosts: u8) -> Result<()> {
+    let mut plan = plan(hosts);
     plan.config.more += "services:\n  - { name: dns, ports: [53], protocols: [udp, tcp], affinity: client-port, \
                          check: { type: dns, query: example.org, record: TXT, interval: 1s, timeout: 1s, fall: 2, rise: 1 } }\n";
     let lab = Lab::start(&plan)?;
@@ -89,9 +98,21 @@ fn failed_check_moves_clients() -> Result<()> {
             Ok(log.shares().len() == count)
         })
     };
-    served_by(2)?;
+    served_by(hosts.into())?;
     lab.host(1).kill_nameserver();
-    served_by(1)?;
+    served_by(usize::from(hosts) - 1)?;
     lab.host(1).start_nameserver()?;
-    served_by(2).map(drop)
+    served_by(hosts.into()).map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn failed_check_moves_clients_with_two_hosts() -> Result<()> {
+    failed_check(2)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn failed_check_moves_clients_with_four_hosts() -> Result<()> {
+    failed_check(4)
 }

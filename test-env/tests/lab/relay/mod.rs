@@ -2,7 +2,11 @@
 
 mod bgp;
 mod clients;
+mod directors;
+mod doctor;
 mod failures;
+mod gateways;
+pub mod misdirected;
 mod networks;
 mod operations;
 

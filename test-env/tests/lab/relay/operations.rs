@@ -3,11 +3,11 @@
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::moves::Operation::{Drain, Join, Leave, Restart, Resume, Upgrade};
-use onemac_test_env::moves::{Kind, Operator, Script};
+use onemac_test_env::moves::Operation::{Drain, Join, Leave, Reload, Restart, Resume, Upgrade};
+use onemac_test_env::moves::{Change, Kind, Operator, Script};
 use onemac_test_env::tcp::Load;
 use onemac_test_env::tcp::trial::{self, Traffic};
-use onemac_test_env::{Lab, addr};
+use onemac_test_env::{Lab, Plan, addr};
 
 use super::{EVERY, PATIENCE, plan, prober, receiver};
 
@@ -34,11 +34,21 @@ fn lose_no_query(hosts: u8) -> Result<()> {
     lab.wait_until("all clients are served", PATIENCE, || Ok(prober(&lab).udp()?.lost() == 0))?;
     let watch = prober(&lab).watch(EVERY)?;
     // h1 receives the IPv4 traffic, and h2 the IPv6 traffic.
-    for operation in [Drain(1), Resume(1), Restart(1), Upgrade(2), Leave(2), Join(2)] {
-        operator.perform(operation, None)?;
-    }
+    let reload = Reload(Change::Weight(2, 2));
+    let operations = [Drain(1), Resume(1), Restart(1), Upgrade(2), reload, Leave(2), Join(2)];
+    let done = operations.into_iter().map(|it| operator.perform(it, None)).collect::<Result<Vec<_>>>()?;
     let log = watch.stop()?;
-    eprintln!("{} of {} queries lost", log.lost(), log.queries());
+    if log.lost() > 0 {
+        for it in done {
+            eprintln!(
+                "{} took {:?}; outage: {:?}",
+                it.operation,
+                it.duration(),
+                log.longest_outage(it.from, it.to)
+            );
+        }
+        lab.hosts().iter().for_each(|host| eprintln!("{}:\n{}", host.name(), host.agent_log(60)));
+    }
     log.ensure_answered_once("during planned operations")
 }
 
@@ -86,4 +96,18 @@ fn stopping_host_relays_until_the_router_has_moved() -> Result<()> {
     pin(other.mac())?;
     ensure!(stopping.wait_agent_exit(PATIENCE)?.success());
     watch.stop()?.ensure_no_duplicates("during the stop")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn stopping_host_relays_for_at_most_drain_timeout() -> Result<()> {
+    let mut plan = Plan::hosts(2).link("relay");
+    plan.config.more += "timing: { lease: 3s, drain_timeout: 3s }\n";
+    let lab = Lab::start(&plan)?;
+    let stopping = lab.host(1);
+    lab.router().ip(&format!("route add {} via {}", addr::VIP4, stopping.v4()))?;
+    let _watch = prober(&lab).watch(EVERY)?;
+    stopping.signal_agent(Signal::SIGTERM)?;
+    ensure!(stopping.wait_agent_exit(PATIENCE)?.success());
+    Ok(())
 }

@@ -1,7 +1,0 @@
-cluster: ns-ams
-secret_file: secret.key
-vips: [192.0.2.53]
-link: relay
-router: true
-hosts:
-  - { name: ns1, gossip: "192.0.2.11:7946", interface: eth0 }

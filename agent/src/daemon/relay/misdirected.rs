@@ -1,0 +1,48 @@
+//! Tells the kernel which hosts relay misdirected packets, in the link modes that flood.
+
+use std::collections::BTreeSet;
+
+use onemac_config::ClusterConfig;
+use onemac_core::node::Node;
+use onemac_core::report::HostState;
+use onemac_rules::MacAddr;
+
+use crate::kernel::PathState;
+use crate::kernel::netfilter::Netfilter;
+
+/// The first protocol version whose hosts relay misdirected packets. An older host would accept both copies of a frame
+/// that the switch has flooded and another host has relayed, so nothing is relayed while one is alive.
+const FIRST_VERSION: u8 = 9;
+
+/// What the kernel has been told so far.
+#[derive(Default)]
+pub struct Misdirected {
+    peers: BTreeSet<MacAddr>,
+    relaying: Option<BTreeSet<MacAddr>>,
+}
+
+impl Misdirected {
+    pub fn tick(&mut self, config: &ClusterConfig, node: &Node, path: &PathState, netfilter: &Netfilter) {
+        let is_member = |name: &&str| node.live_report(name).is_some_and(|it| it.state != HostState::Left);
+        let peers: Vec<&str> = config.hosts.iter().map(|host| host.name.as_str()).filter(is_member).collect();
+        let mut macs: BTreeSet<_> =
+            peers.iter().filter_map(|name| node.peer_mac(name)).map(MacAddr).collect();
+        // The kernel must know a host before it hands a slice over. Its packets would otherwise be sent back to it.
+        if !macs.is_subset(&self.peers) {
+            self.peers.extend(&macs);
+            netfilter.allow_probes_from(macs.clone());
+        }
+        // Only a settled host knows all of its peers, and a transaction at any other time could delay a failover.
+        if !node.is_settled() {
+            return;
+        }
+        macs.insert(MacAddr(path.mac));
+        if peers.iter().any(|name| node.protocol_version(name) < FIRST_VERSION) {
+            macs.clear();
+        }
+        if self.relaying.as_ref() != Some(&macs) {
+            netfilter.set_relaying_hosts(macs.clone());
+            self.relaying = Some(macs);
+        }
+    }
+}
