@@ -246,24 +246,33 @@ fn prepare(command: &[String], user: Option<&str>, is_check: bool) -> Result<Com
 }
 
 /// Returns the user and group IDs to switch to, or `None` to keep the agent's own.
-///
-/// Only `/etc/passwd` is read, because lookups in other user databases may hang.
 fn identity(user: Option<&str>) -> Result<Option<(u32, u32)>, String> {
     let own = geteuid();
     if user.is_none() && !own.is_root() {
         return Ok(None);
     }
     let user = user.unwrap_or(USER);
-    let users =
-        fs::read_to_string("/etc/passwd").map_err(|e| format!("cannot read /etc/passwd: {}", io_text(&e)))?;
-    let (uid, gid) = find_user(&users, user).ok_or_else(|| {
-        format!("user {user} does not exist in /etc/passwd; for an LDAP or NIS user, give the numeric ID")
-    })?;
+    let (uid, gid) = look_up_user(user)?;
     match (uid == own.as_raw(), own.is_root()) {
         (true, _) => Ok(None),
         (false, true) => Ok(Some((uid, gid))),
         (false, false) => Err(format!("the agent must run as root to run a command as {user}")),
     }
+}
+
+/// Returns the user ID and group ID with which a command runs as `user`.
+///
+/// Only `/etc/passwd` is read, because lookups in other user databases may hang.
+///
+/// # Errors
+///
+/// Returns a message for the operator if the file cannot be read or does not list the name.
+pub fn look_up_user(user: &str) -> Result<(u32, u32), String> {
+    let users =
+        fs::read_to_string("/etc/passwd").map_err(|e| format!("cannot read /etc/passwd: {}", io_text(&e)))?;
+    find_user(&users, user).ok_or_else(|| {
+        format!("user {user} does not exist in /etc/passwd; for an LDAP or NIS user, give the numeric ID")
+    })
 }
 
 /// Looks up a user by name or numeric ID in the contents of `/etc/passwd`.

@@ -27,7 +27,7 @@ mod tls;
 mod udp;
 
 pub use checker::{Checker, Target, check_once};
-pub use exec::{Hook, run_role_hook};
+pub use exec::{Hook, look_up_user, run_role_hook};
 pub use failure::Failure;
 pub use own_address::{LOCAL_CHECK_GID, LOCAL_SOCKET_PRIORITY};
 pub use runner::{Job, Outcome, Runner, drop_realtime_priority};

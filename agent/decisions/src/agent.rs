@@ -18,6 +18,7 @@ use crate::commands::{AdminCommand, Edit};
 use crate::configs::Configs;
 use crate::core_config;
 use crate::exchange::{Additions, Exchange, Outgoing, RunId, Unicast, Via};
+use crate::faults::Faults;
 use crate::frames::Frames;
 use crate::health::HealthTracker;
 use crate::message::{Message, VERSION};
@@ -73,6 +74,8 @@ pub struct Agent {
     pub healths: HealthTracker,
     /// State of the router probes.
     pub reachability: Reachability,
+    /// The faults that hosts report to each other.
+    pub faults: Faults,
     /// When this agent started.
     pub started: Time,
     /// When the hosts last agreed on a view.
@@ -115,6 +118,7 @@ impl Agent {
             exchange,
             configs,
             healths: HealthTracker::default(),
+            faults: Faults::default(),
             started: now,
             last_agreed: now,
             lease_until: None,
@@ -235,11 +239,14 @@ impl Agent {
             let host = message.host();
             let is_member = self.configs.is_known_host(host);
             // The first digest is that of the cluster name.
-            let is_ours = |(more, _): &Additions| {
+            let is_ours = |(more, ..): &Additions| {
                 is_member || more.keys.first() == self.configs.active_with_digests().keys.first()
             };
-            if let Some((more, extras)) = received.additions.filter(is_ours).filter(|_| !self.is_legacy()) {
+            if let Some((more, extras, faults)) =
+                received.additions.filter(is_ours).filter(|_| !self.is_legacy())
+            {
                 self.handle(now, Input::ReportExtension { host: host.into(), more });
+                self.faults.record(host, faults);
                 if extras != self.extras_of(host) {
                     self.handle(now, Input::Extras { host: host.into(), extras });
                 }
@@ -389,12 +396,13 @@ impl Agent {
             self_check_failed: self.reachability.has_failed(),
             router_is_rate_limited: self.reachability.rate_limited_routers(),
         };
-        (
-            ReportExtension {
-                keys: self.configs.active_with_digests().keys.clone(),
-                ..self.node.report_extension()
-            },
-            extras,
-        )
+        let keys = self.configs.active_with_digests().keys.clone();
+        let mut extension = ReportExtension { keys, ..self.node.report_extension() };
+        self.faults.omit_text(&mut extension, || {
+            let peers = self.configs.peers().into_values().filter(|host| self.is_peer_alive(host));
+            let unlisted = self.unlisted_hosts().map(|(host, _)| host.clone());
+            peers.chain(unlisted).map(|host| self.protocol_version(&host)).min()
+        });
+        (extension, extras, self.faults.own.clone())
     }
 }

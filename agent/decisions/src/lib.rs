@@ -14,6 +14,7 @@ pub mod configs;
 pub mod core_config;
 pub mod delivery;
 pub mod exchange;
+pub mod faults;
 pub mod frames;
 pub mod health;
 pub mod message;

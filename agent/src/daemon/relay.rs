@@ -22,9 +22,8 @@ use crate::config::setup;
 use crate::kernel::netfilter::{Netfilter, Routes};
 use crate::kernel::responder::{Answers, Responder};
 use crate::kernel::{Kernel, PathState};
+use crate::observe::conditions::{KernelFault, Slot};
 
-/// Key of the warning that this host cannot answer for the VIPs.
-const WARNING: &str = "responder";
 /// A stopping agent exits once no neighbour has sent it a packet for this long.
 const QUIET: Duration = Duration::from_secs(1);
 
@@ -105,16 +104,9 @@ impl Relay {
         self.responder.take_if(|responder| !responder.is_bound_to(path.index));
         if self.responder.is_none() && path.carrier {
             let started = Responder::start(path.index);
-            let what = started.as_ref().err().map(|error| {
-                format!(
-                    "this host cannot answer ARP requests and neighbour solicitations for the VIPs: {error}"
-                )
-            });
-            context.warnings.set(
-                WARNING,
-                what,
-                "the agent keeps trying; drain this host if the error persists",
-            );
+            let fault =
+                started.as_ref().err().map(|error| KernelFault::ResponderFailed { error: error.to_string() });
+            context.warnings.set(Slot::RESPONDER, fault);
             self.responder = started.ok();
         }
         let Some(responder) = &self.responder else { return };

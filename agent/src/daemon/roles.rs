@@ -83,7 +83,7 @@ impl RoleReporter {
     }
 
     fn update_warning(&self, context: &Context) {
-        context.warnings.set_fault(&ROLE_HOOK_FAILED, self.failures.values().next().cloned());
+        context.warnings.set(&ROLE_HOOK_FAILED, self.failures.values().next().cloned());
     }
 }
 

@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 
 use super::context::Context;
 use crate::config::setup;
+use crate::observe::conditions::{LocalFault, Slot};
 use crate::storage::checkpoint::{self, CheckpointFile};
 use crate::storage::files;
 use crate::storage::generation_file::GenerationFile;
@@ -28,8 +29,6 @@ const LEAVING: &str = "leaving.json";
 const APPLIED: &str = "applied.json";
 /// Operator overrides (drains and weights).
 const OVERRIDES: &str = "operator.json";
-/// Key of the warning raised when the operator overrides cannot be saved.
-const WARNING: &str = "decisions";
 
 /// The files that an agent keeps open.
 pub struct RunFiles {
@@ -42,10 +41,8 @@ impl RunFiles {
     /// Writes the core's inputs to the recording, if recording is enabled.
     pub fn record(&mut self, agent: &mut Agent, context: &Context) {
         for (at, input) in agent.take_recording() {
-            if let Err(why) = self.recorder.record(Entry::Input(at, input)) {
-                let advice =
-                    "start the agent with a --record file on a faster disk, or one with more free space";
-                context.warnings.raise("recording", why, advice);
+            if let Err(fault) = self.recorder.record(Entry::Input(at, input)) {
+                context.warnings.raise(fault);
                 agent.set_recording(false);
             }
         }
@@ -113,9 +110,8 @@ pub fn save_state(agent: &Agent, context: &Context) {
 /// Saves the operator overrides, if they have changed.
 pub fn save_overrides(agent: &Agent, context: &Context) {
     let failed = store(&context.run_dir, OVERRIDES, agent.overrides()).err();
-    let what = failed
-        .map(|e| format!("cannot save this host's drain and weight settings, so they will be lost when the agent restarts: {e}"));
-    context.warnings.set(WARNING, what, "free space in the run directory, then repeat the command");
+    let fault = failed.map(|error| LocalFault::OverridesNotSaved { error: error.to_string() });
+    context.warnings.set(Slot::OVERRIDES, fault);
 }
 
 /// Removes the files that describe the kernel state once that state has been torn down, so that the next agent starts

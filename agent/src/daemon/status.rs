@@ -35,7 +35,7 @@ use crate::director::engine;
 use crate::director::updates::Servers;
 use crate::gossip::auth::PeerSecrets;
 use crate::kernel::{PathState, conntrack, xdp};
-use crate::observe::conditions::{Unhealthy, codes, host_state};
+use crate::observe::conditions::{Condition, Text, Unhealthy, host_state};
 
 pub struct Snapshot<'a> {
     pub now: Time,
@@ -86,8 +86,12 @@ impl Snapshot<'_> {
         let speaks = self.transports.socket.peer_secrets();
         let mut problems = self.problems(&core, lease_ms);
         problems.extend(secrets::problem(context, &core, &speaks));
-        problems.extend(self.probes.problems(&core));
-        problems.extend(resolution::problems(&context.host.name, &core, node, &context.config));
+        problems.extend(self.probes.problems(&core).into_iter().map(Into::into));
+        problems.extend(
+            resolution::problems(&context.host.name, &core, node, &context.config)
+                .into_iter()
+                .map(Into::into),
+        );
         let mut warnings = context.warnings.list();
         warnings.extend(problems.iter().cloned().map(Into::into));
         let protocol = protocol::protocol(&context.host.name, node, &core);
@@ -95,9 +99,9 @@ impl Snapshot<'_> {
             quorum_loss_warning(&node.configs, &core).into_iter().map(Into::into).collect();
         notes.extend(protocol::upgrade_note(&protocol));
         let of_config = context.config.notes().into_iter();
-        notes.extend(
-            of_config.map(|note| Warning::new(note.what, note.advice).code(&codes::config::CONFIG_ADVICE)),
-        );
+        let advice =
+            of_config.map(|note| Condition::ConfigAdvice(Text { what: note.what, advice: note.advice }));
+        notes.extend(advice.map(Warning::from));
         let leaving = node.configs.saved_state().leaving.values();
         let staged = |(id, waits)| StagedConfig { config: short_id(id), waits_for: Vec::from_iter(waits) };
         Status {

@@ -18,13 +18,10 @@ use crate::gossip::peer_message::PeerMessage;
 use crate::gossip::socket::GossipSocket;
 use crate::kernel::PathState;
 use crate::kernel::frame_watch::FrameWatch;
+use crate::observe::conditions::LocalFault;
+use crate::observe::conditions::codes::network::BACKUP_HEARTBEAT_FAILED;
 use crate::observe::warnings::Warnings;
 
-/// Keys of the warnings about the layer 2 heartbeat path.
-const BEACON_WARNING: &str = "beacon";
-const SENDING_WARNING: &str = "beacon sending";
-/// Key of the warning that another cluster is using the same secret.
-const COPIED: &str = "secret copied";
 /// How long a send failure on the layer 2 path stays in the status. A successful send does not clear it, because large
 /// reports may fail while small ones succeed.
 const SEND_WARNING_DURATION: Duration = Duration::from_secs(10);
@@ -129,10 +126,8 @@ impl Transports {
         // kernel layer already reports.
         if !matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EAGAIN | libc::ENETDOWN | libc::ENXIO))
         {
-            let what = format!("cannot send layer 2 heartbeats on {device}: {error}");
-            let advice = "check `ip link` (the MTU must be at least 1280); until then this host's heartbeats travel only \
-                 by gossip";
-            self.warnings.raise_for(SENDING_WARNING, SEND_WARNING_DURATION, what, advice);
+            let fault = LocalFault::HeartbeatNotSent { interface: device.into(), error: error.to_string() };
+            self.warnings.raise_for(SEND_WARNING_DURATION, fault);
         }
         false
     }
@@ -145,17 +140,17 @@ impl Transports {
         }
         self.beacon_due = now + REOPEN;
         let failed = Beacon::open(*index).map(|beacon| self.beacon = beacon).err();
-        let what = failed.map(|error| format!("cannot open the layer 2 heartbeat socket on {name}: {error}"));
-        let advice = "the agent retries every second; until then heartbeats travel only by gossip";
-        self.warnings.set(BEACON_WARNING, what, advice);
+        let fault = failed.map(|error| LocalFault::HeartbeatSocketFailed {
+            interface: name.clone(),
+            error: error.to_string(),
+        });
+        self.warnings.set(&BACKUP_HEARTBEAT_FAILED, fault);
     }
 
     /// Updates the counts of rejected datagrams. Should be called about once per second.
     pub fn update_rejection_counts(&mut self, now: Time, frames: &mut Frames) {
         if frames.take_secret_reuse_detected() {
-            let what = "another cluster on this segment uses the same secret; this host ignores its messages";
-            let advice = "give that cluster its own secret with `onemac keygen`";
-            self.warnings.raise_for(COPIED, REJECTION_WARNING_DURATION, what, advice);
+            self.warnings.raise_for(REJECTION_WARNING_DURATION, LocalFault::SecretReused);
         }
         let c = &self.socket.counts;
         let all = [&c.forged, &c.replayed, &c.unknown, &c.unreadable].map(|n| n.load(Ordering::Relaxed));

@@ -74,7 +74,7 @@ impl Table {
             }),
         };
         let fault = followed.err().map(|error| LocalFault::IpvsUpdateFailed { error: error.to_string() });
-        self.warnings.set_fault(&codes::IPVS_UPDATE_FAILED, fault);
+        self.warnings.set(&codes::IPVS_UPDATE_FAILED, fault);
         if let State::On(engine) = &mut *state {
             self.synchronise(engine, wanted);
             self.apply_timeouts(engine, wanted);
@@ -87,7 +87,7 @@ impl Table {
         let done = managed.timeouts.reconcile(ipvs, wanted.general.timeouts.as_ref(), *shared);
         done.iter().flatten().for_each(|what| tracing::info!("IPVS: {what}"));
         let fault = done.err().map(|error| LocalFault::IpvsTimeoutsNotSet { error: error.to_string() });
-        self.warnings.set_fault(&codes::IPVS_TIMEOUTS_NOT_SET, fault);
+        self.warnings.set(&codes::IPVS_TIMEOUTS_NOT_SET, fault);
     }
 
     /// Configures connection synchronisation with other directors. Services do not depend on it, so errors are reported
@@ -103,13 +103,13 @@ impl Table {
             );
         }
         let fault = done.err().map(|error| LocalFault::IpvsSyncFailed { error: error.to_string() });
-        self.warnings.set_fault(&codes::IPVS_SYNC_FAILED, fault);
+        self.warnings.set(&codes::IPVS_SYNC_FAILED, fault);
     }
 
     /// Warns when the nftables connection maps are nearly full. Connections that do not fit are forwarded by hash
     /// alone.
     pub fn warn_of_full_maps(&self, full_percent: u64) {
-        let set = |fault| self.warnings.set_fault(&codes::CONNECTION_TABLE_FULL, fault);
+        let set = |fault| self.warnings.set(&codes::CONNECTION_TABLE_FULL, fault);
         match full_percent {
             FULL_PERCENT.. => set(Some(LocalFault::ConnectionTableFull)),
             0..CLEAR_PERCENT => set(None),

@@ -17,6 +17,7 @@ use crate::director::engine;
 use crate::kernel::internal_interfaces::{self, ExternalNetwork};
 use crate::kernel::link::{Links, ServiceInterface};
 use crate::kernel::{IPV6_MTU, conflict, describe_vip_conflict, ethtool, interface_modes, sysctl, trial};
+use crate::observe::conditions::KernelFault;
 use crate::observe::warnings::Warnings;
 
 /// Checks the config file that the running agent was started with.
@@ -197,7 +198,7 @@ impl Site<'_> {
                  docs/reference/interfaces.md)",
             );
         }
-        for fault in interface_modes::check(name) {
+        for fault in interface_modes::check(name).iter().map(KernelFault::text) {
             report.bad(fault.what, "clients of this host, or of all hosts, get no reply", fault.advice);
         }
         match self.agent {

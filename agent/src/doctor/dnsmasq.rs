@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use super::process::Owner;
 use crate::config::instance::names;
-use crate::control::messages::Warning;
+use crate::observe::conditions::ServerFault;
 
 /// Binaries that are or embed dnsmasq, with their default config files.
 const BINARIES: [(&str, &[&str]); 2] =
@@ -24,8 +24,8 @@ const FILES_MAX: usize = 256;
 /// An option's long name and its value.
 type Setting = (String, String);
 
-/// Returns a warning if this process is a dnsmasq that listens on the service interface but not on the VIPs.
-pub fn check(owner: &Owner, interface: &str, vips: &[IpAddr]) -> Option<Warning> {
+/// Returns a fault if this process is a dnsmasq that listens on the service interface but not on the VIPs.
+pub fn check(owner: &Owner, interface: &str, vips: &[IpAddr]) -> Option<ServerFault> {
     let (program, default_files) = BINARIES.into_iter().find(|(name, _)| *name == owner.program)?;
     let process = PathBuf::from(format!("/proc/{}", owner.pid));
     let mut settings = parse_command_line(&fs::read_to_string(process.join("cmdline")).ok()?);
@@ -34,14 +34,10 @@ pub fn check(owner: &Owner, interface: &str, vips: &[IpAddr]) -> Option<Warning>
     }
     read_included(&mut settings, &process.join("root"));
     let macvlan = &names().vip_interface;
-    misses_vips(&settings, interface, macvlan, vips).then(|| {
-        Warning::new(
-            format!(
-                "{program} is restricted to interface {interface}, but the VIPs are on {macvlan}, so it rejects TCP queries to \
-                 them, and with `bind-dynamic` or `bind-interfaces` UDP queries too"
-            ),
-            format!("add `interface={macvlan}` to the configuration of dnsmasq, keep `interface={interface}`, and restart it"),
-        )
+    misses_vips(&settings, interface, macvlan, vips).then(|| ServerFault::RestrictedToInterface {
+        program: program.into(),
+        interface: interface.into(),
+        macvlan: macvlan.clone(),
     })
 }
 

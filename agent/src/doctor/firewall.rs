@@ -14,17 +14,16 @@ use super::site::Site;
 use super::{Report, listeners};
 use crate::config::setup;
 use crate::kernel::link::{Links, ServiceInterface};
+use crate::observe::conditions::{FirewallFault, Traffic};
 use crate::util::error::Failure;
 
 /// IPv4 and IPv6 client addresses that no rule should mention, taken from the documentation ranges (RFC 5737 and 3849).
 const CLIENT: (Ipv4Addr, Ipv6Addr) =
     (Ipv4Addr::new(203, 0, 113, 1), Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1));
 
-/// A packet to evaluate against the firewall rules, with a description for the report.
+/// A packet to evaluate against the firewall rules, and the traffic that it represents.
 struct TestPacket {
-    what: String,
-    /// The service whose clients send the packet.
-    service: Option<String>,
+    traffic: Traffic,
     packet: Packet,
 }
 
@@ -72,26 +71,18 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceInterf
 /// Reports the packets that the firewall is certain to drop. Returns `true` if there are none.
 fn report_drops(report: &mut Report, firewall: &Firewall, questions: &[TestPacket]) -> bool {
     let mut open = true;
-    for TestPacket { what, service, packet } in questions {
+    for TestPacket { traffic, packet } in questions {
         let Outcome::Dropped { by } = firewall.evaluate(packet) else { continue };
         open = false;
-        let (protocol, port, device) = (packet.protocol.name(), packet.port, &packet.interface.1);
-        let states = match packet.tracked {
-            true => "",
-            false => ", without `ct state new`: these packets are untracked",
+        let fault = FirewallFault::Drops {
+            traffic: traffic.clone(),
+            protocol: packet.protocol.name().into(),
+            to: (packet.to, packet.port),
+            interface: packet.interface.1.clone(),
+            tracked: packet.tracked,
         };
-        let (way, rule) = match packet.is_reply {
-            false => ("in", format!("iifname \"{device}\" {protocol} dport {port}")),
-            true => ("out", format!("{protocol} sport {port}")),
-        };
-        report.bad(
-            format!("the firewall of this host drops {what}"),
-            format!("no rule in chain `{by}` lets these packets {way}"),
-            format!("add a rule that accepts `{rule}`{states}; see docs/reference/firewalls.md"),
-        );
-        if let Some(finding) = report.findings.last_mut() {
-            finding.blocked_service.clone_from(service);
-        }
+        let way = if packet.is_reply { "out" } else { "in" };
+        report.firewall_fault(fault, format!("no rule in chain `{by}` lets these packets {way}"));
     }
     open
 }
@@ -125,8 +116,7 @@ fn gossip(site: &Site<'_>, device: (u32, String)) -> Vec<TestPacket> {
     let others = site.config.hosts.iter().filter(|host| host.name != site.host.name);
     let of_same_family = others.filter(|host| host.gossip.is_ipv4() == to.is_ipv4());
     let question = |host: &onemac_config::Host| TestPacket {
-        what: format!("gossip from {} ({} to {to})", host.name, host.gossip.ip()),
-        service: None,
+        traffic: Traffic::Gossip { host: host.name.clone(), from: host.gossip.ip() },
         packet: Packet {
             is_reply: false,
             interface: device.clone(),
@@ -164,8 +154,7 @@ fn services(site: &Site<'_>, interface: &(u32, String)) -> Vec<TestPacket> {
                 let tracked = is_tracked(site.config, &name, protocol);
                 let interface = interface.clone();
                 questions.push(TestPacket {
-                    what: format!("every client of {name} ({} {port} at {vip})", protocol.name()),
-                    service: Some(name.clone()),
+                    traffic: Traffic::Requests { service: name.clone() },
                     packet: Packet {
                         is_reply: false,
                         interface,
@@ -202,13 +191,7 @@ fn reply_packets(
     }
     packets.retain(|packet| !matches!(firewall.evaluate(packet), Outcome::Dropped { .. }));
     let answer = |packet: Packet| TestPacket {
-        what: format!(
-            "the replies to clients of {} {} at {}",
-            packet.protocol.name(),
-            packet.port,
-            packet.to
-        ),
-        service: None,
+        traffic: Traffic::Replies,
         packet: Packet { is_reply: true, ..packet },
     };
     packets.into_iter().map(answer).collect()
@@ -251,11 +234,7 @@ fn check_published(report: &mut Report, site: &Site<'_>, interface: &(u32, Strin
     let list = |ports: BTreeSet<String>| ports.into_iter().collect::<Vec<_>>().join(", ");
     let why = "these packets are untracked, so the DNAT rule does not apply to them";
     if !named.is_empty() {
-        report.bad(
-            format!("VIP traffic does not reach the container that has published port {}", list(named)),
-            why,
-            "set `track: always` for the service with that port in the config file",
-        );
+        report.firewall_fault(FirewallFault::PublishedPortsUntracked { ports: Vec::from_iter(named) }, why);
     }
     if !others.is_empty() {
         report.note(

@@ -14,8 +14,8 @@ use onemac_config::{ClusterConfig, Host, Mode, Protocol};
 use super::dnsmasq;
 use super::process::{self, Owner};
 use crate::config::setup;
-use crate::control::messages::Warning;
 use crate::kernel::sysctl;
+use crate::observe::conditions::ServerFault;
 
 /// UDP ports whose clients expect no reply or use broadcast: DHCP, NetBIOS, SNMP traps, syslog, flow export and
 /// metrics.
@@ -50,7 +50,7 @@ impl Listener {
 
 /// Returns a warning for each problem with this host's servers. `agent` is the PID of a process in their network
 /// namespace, or `None` for the current process.
-pub fn check(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Vec<Warning> {
+pub fn check(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Vec<ServerFault> {
     let owners = |inodes: &BTreeSet<u64>| process::owners(inodes);
     let listeners = read(agent);
     let of_dns: BTreeSet<u64> = listeners.iter().filter(|it| it.port == DNS).map(|it| it.inode).collect();
@@ -129,7 +129,7 @@ fn check_listeners(
     host: &Host,
     listeners: &[Listener],
     owners: &dyn Fn(&BTreeSet<u64>) -> BTreeMap<u64, Owner>,
-) -> Vec<Warning> {
+) -> Vec<ServerFault> {
     let agents = [Some(host.gossip.port()), config.metrics.map(|metrics| metrics.listen.port())];
     let mut by_port: BTreeMap<(Protocol, u16), Vec<&Listener>> = BTreeMap::new();
     for listener in listeners.iter().filter(|listener| !agents.contains(&Some(listener.port))) {
@@ -174,76 +174,46 @@ fn check_listeners(
         |listener: &Listener| owners.get(&listener.inode).map_or("a server", |owner| owner.program.as_str());
 
     // Combine all ports of a process into one warning.
-    let mut absent: BTreeMap<(IpAddr, &str, String), Vec<String>> = BTreeMap::new();
+    let mut absent = BTreeMap::<_, Vec<(u16, Protocol)>>::new();
     for (vip, at) in &missed {
-        let addresses: BTreeSet<String> = at.iter().map(|listener| listener.address.to_string()).collect();
-        let addresses = addresses.into_iter().collect::<Vec<_>>().join(" and ");
-        let port = format!("{}/{}", at[0].port, at[0].protocol);
-        absent.entry((*vip, name(at[0]), addresses)).or_default().push(port);
+        let addresses: BTreeSet<IpAddr> = at.iter().map(|listener| listener.address).collect();
+        absent
+            .entry((*vip, name(at[0]), Vec::from_iter(addresses)))
+            .or_default()
+            .push((at[0].port, at[0].protocol));
     }
-    let mut warnings: Vec<Warning> = absent.into_iter().map(missing_vip_warning).collect();
+    let mut warnings: Vec<ServerFault> = absent
+        .into_iter()
+        .map(|((vip, program, addresses), ports)| ServerFault::NotOnVip {
+            program: program.into(),
+            vip,
+            addresses,
+            ports,
+        })
+        .collect();
     let deaf = wild.iter().filter(|(_, it)| {
         let owner = owners.get(&it.inode).filter(|owner| !PORT_HOLDERS.contains(&owner.program.as_str()));
         owner.is_some_and(|owner| owner.receives_destination == Some(false))
     });
     let mut told = BTreeSet::new();
-    warnings.extend(
-        deaf.filter(|(_, it)| told.insert(it.port))
-            .map(|(vip, listener)| wrong_source_warning(*vip, listener, name(listener))),
-    );
+    warnings.extend(deaf.filter(|(_, it)| told.insert(it.port)).map(|(vip, listener)| {
+        ServerFault::WrongSource { program: name(listener).into(), vip: *vip, port: listener.port }
+    }));
     warnings
 }
 
-/// Builds the warning for a process that listens on the given addresses and ports but not on the VIP.
-fn missing_vip_warning(((vip, program, addresses), ports): ((IpAddr, &str, String), Vec<String>)) -> Warning {
-    let (s, ports) = (if ports.len() == 1 { "" } else { "s" }, ports.join(", "));
-    Warning::new(
-        format!("{program} listens on {addresses}, port{s} {ports}, but not on VIP {vip}"),
-        "configure it to listen on all addresses or on the VIP; if it binds the addresses that exist when \
-         it starts, restart it while the agent is running",
-    )
-}
-
-fn wrong_source_warning(vip: IpAddr, listener: &Listener, program: &str) -> Warning {
-    let remedy = match program {
-        "openvpn" => "add `multihome` to its configuration".to_owned(),
-        "memcached" => format!("start it with `-l {vip}`"),
-        "iperf3" => format!("start it with `-B {vip}`"),
-        "unbound" => "add `interface-automatic: yes` to its configuration".to_owned(),
-        _ => format!("configure it to listen on {vip} explicitly"),
-    };
-    Warning::new(
-        format!(
-            "{program} listens on the wildcard address for UDP port {} and ignores the destination of each \
-             request, so it replies from this host's own address and clients discard the replies",
-            listener.port
-        ),
-        remedy,
-    )
-}
-
 /// Warns about conntrack timeouts that are too short for the connections or sessions being followed.
-pub fn check_timeouts(config: &ClusterConfig) -> Vec<Warning> {
+pub fn check_timeouts(config: &ClusterConfig) -> Vec<ServerFault> {
     let follow = setup::connection_tracking(config);
     let keepalive = sysctl::read("net/ipv4/tcp_keepalive_time").unwrap_or_default();
     let timeouts = [
-        (&follow.services, "connection", "tcp_timeout_established", keepalive + 1, 432_000),
-        (&follow.sessions, "UDP session", "udp_timeout_stream", SESSION_PAUSE_S, 120),
+        (&follow.services, Protocol::Tcp, "tcp_timeout_established", keepalive + 1, 432_000),
+        (&follow.sessions, Protocol::Udp, "udp_timeout_stream", SESSION_PAUSE_S, 120),
     ];
-    let too_short = timeouts.into_iter().filter_map(|(followed, what, name, least, usual)| {
-        let timeout = sysctl::read(&format!("net/netfilter/nf_conntrack_{name}")).ok()?;
-        (!followed.is_empty() && timeout < least).then(|| {
-            Warning::new(
-                format!(
-                    "conntrack forgets a {what} that is idle for {timeout} s, and it then breaks when its \
-                     slice moves"
-                ),
-                format!(
-                    "run `sysctl -w net.netfilter.nf_conntrack_{name}={usual}`; it must be at least {least} \
-                     to outlast the interval of keepalives"
-                ),
-            )
-        })
+    let too_short = timeouts.into_iter().filter_map(|(followed, protocol, setting, least_s, usual_s)| {
+        let timeout_s = sysctl::read(&format!("net/netfilter/nf_conntrack_{setting}")).ok()?;
+        let fault = ServerFault::ConntrackTimeoutTooShort { protocol, setting, timeout_s, least_s, usual_s };
+        (!followed.is_empty() && timeout_s < least_s).then_some(fault)
     });
     too_short.collect()
 }
@@ -283,7 +253,7 @@ mod tests {
             inodes.iter().map(|inode| (*inode, owner.clone())).collect()
         };
         let said = check_listeners(&config, &config.hosts[0], &listeners, &owners);
-        said.into_iter().map(|warning| warning.what).collect()
+        said.into_iter().map(|warning| warning.text().what).collect()
     }
 
     use Protocol::{Tcp, Udp};

@@ -27,6 +27,7 @@ use crate::config::setup;
 use crate::control::client;
 use crate::control::messages::{Status, Warning};
 use crate::kernel::link::{Links, ServiceInterface};
+use crate::observe::conditions::{Condition, FirewallFault, Text};
 use crate::util::error::{Failure, Result};
 
 /// Result of one check.
@@ -38,9 +39,9 @@ pub struct Finding {
     /// Advice for the operator.
     #[serde(rename = "do")]
     pub advice: String,
-    /// The blocked service, if this finding is about the firewall dropping its clients.
+    /// The fault, if this finding is about a firewall that blocks required packets.
     #[serde(skip)]
-    pub blocked_service: Option<String>,
+    pub firewall: Option<FirewallFault>,
 }
 
 /// Advice text for a check that passed.
@@ -65,7 +66,7 @@ pub struct Report {
 impl Report {
     fn add(&mut self, bad: bool, what: impl Into<String>, why: impl Into<String>, advice: impl Into<String>) {
         let (what, why, advice) = (what.into(), why.into(), advice.into());
-        self.findings.push(Finding { what, bad, why, advice, blocked_service: None });
+        self.findings.push(Finding { what, bad, why, advice, firewall: None });
     }
 
     /// Records a check that passed. `why` explains why it matters.
@@ -82,23 +83,33 @@ impl Report {
         self.add(true, what, why, advice);
     }
 
+    fn firewall_fault(&mut self, fault: FirewallFault, why: impl Into<String>) {
+        let Text { what, advice } = fault.text();
+        self.findings.push(Finding { what, bad: true, why: why.into(), advice, firewall: Some(fault) });
+    }
+
     /// Returns the number of failed checks.
     pub fn failure_count(&self) -> usize {
         self.findings.iter().filter(|finding| finding.bad).count()
     }
 }
 
-/// Returns a finding for each required packet that third-party firewall rules on this machine are certain to drop.
-pub async fn firewall_failures(site: &Site<'_>, service: &ServiceInterface, links: &Links) -> Vec<Finding> {
+/// Returns a fault for each required packet that third-party firewall rules on this machine are certain to drop.
+pub async fn firewall_failures(
+    site: &Site<'_>,
+    service: &ServiceInterface,
+    links: &Links,
+) -> Vec<FirewallFault> {
     let mut report = Report::default();
     firewall::check(&mut report, site, service, links).await;
-    report.findings.into_iter().filter(|finding| finding.bad).collect()
+    report.findings.into_iter().filter_map(|finding| finding.firewall).collect()
 }
 
 /// Returns warnings about local servers and settings that cause problems for VIP clients. `agent` is the PID of the
 /// agent, if it is running.
 pub fn check_servers(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Vec<Warning> {
-    listeners::check(config, host, agent).into_iter().chain(listeners::check_timeouts(config)).collect()
+    let faults = listeners::check(config, host, agent).into_iter().chain(listeners::check_timeouts(config));
+    faults.map(|fault| Condition::Server(fault).into()).collect()
 }
 
 /// The doctor's report, and whether an agent was expected but not running.

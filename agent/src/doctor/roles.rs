@@ -4,7 +4,7 @@
 use std::os::unix::fs::PermissionsExt;
 
 use nix::net::if_::if_nametoindex;
-use nix::unistd::User;
+use onemac_checks::look_up_user;
 use onemac_config::{ClusterConfig, RoleHook};
 
 use super::Report;
@@ -38,9 +38,8 @@ fn hook_problem(hook: &RoleHook) -> Option<(String, &'static str)> {
             "install the script and make it executable; give each argument as a separate entry of `command`";
         return Some((format!("`{path}` is not an executable file"), advice));
     }
-    let user = hook.user.as_deref().filter(|user| user.parse::<u32>().is_err())?;
-    matches!(User::from_name(user), Ok(None))
-        .then(|| (format!("the user {user} does not exist"), "create the user, or correct `user`"))
+    let why = look_up_user(hook.user.as_deref()?).err()?;
+    Some((why, "create the user, or correct `user`"))
 }
 
 #[cfg(test)]
@@ -57,6 +56,9 @@ mod tests {
         assert_eq!(problem("/bin/sh", Some("root")), None);
         assert_eq!(problem("/bin/sh", Some("54321")), None);
         assert_eq!(problem("/bin/sh master", None).unwrap(), "`/bin/sh master` is not an executable file");
-        assert_eq!(problem("/bin/sh", Some("no-such-user")).unwrap(), "the user no-such-user does not exist");
+        assert_eq!(
+            problem("/bin/sh", Some("no-such-user")).unwrap(),
+            "user no-such-user does not exist in /etc/passwd; for an LDAP or NIS user, give the numeric ID"
+        );
     }
 }

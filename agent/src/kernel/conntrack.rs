@@ -9,6 +9,8 @@ use std::thread;
 use std::time::Duration;
 
 use crate::control::messages::Conntrack;
+use crate::observe::conditions::codes::host::{CONNTRACK_FULL, RULES_SAVED_FOR_BOOT};
+use crate::observe::conditions::{ClientFault, KernelFault};
 use crate::observe::warnings::Warnings;
 use crate::util::error::Result;
 
@@ -20,9 +22,6 @@ const BOOT_FILE_MAX: u64 = 16 << 20;
 const NEARLY_FULL: u64 = 90;
 const CLEAR_THRESHOLD: u64 = 80;
 
-/// Keys of the warnings for a nearly full table and for rules in the boot file.
-const TABLE: &str = "conntrack";
-const BOOT_FILE: &str = "boot_file";
 /// File from which Debian's nftables.service loads its rules.
 const NFTABLES_CONF: &str = "/etc/nftables.conf";
 
@@ -73,16 +72,12 @@ fn boot_text(path: &Path) -> io::Result<String> {
 
 fn check_usage(table: Option<Conntrack>, warnings: &Warnings) {
     let Some(Conntrack { count, max }) = table.filter(|table| table.max > 0) else { return };
-    let advice = "raise the sysctl net.netfilter.nf_conntrack_max, or set `track: never` for busy services; until \
-         then, `onemac drain` sends new clients to the other hosts (`conntrack -S` counts the drops)";
     if count >= max {
-        let what = format!("the conntrack table is full ({max} entries), so this host drops new connections");
-        warnings.raise(TABLE, what, advice);
+        warnings.raise(ClientFault::ConntrackFull { max });
     } else if count * 100 >= max * NEARLY_FULL {
-        let what = format!("the conntrack table is nearly full (limit: {max} entries)");
-        warnings.raise(TABLE, what, advice);
+        warnings.raise(ClientFault::ConntrackNearlyFull { max });
     } else if count * 100 < max * CLEAR_THRESHOLD {
-        warnings.clear(TABLE);
+        warnings.clear(&CONNTRACK_FULL);
     }
 }
 
@@ -93,11 +88,8 @@ fn contains_our_rules(text: &str) -> bool {
 }
 
 fn update_boot_file_warning(saved: bool, warnings: &Warnings) {
-    let what = saved.then(|| format!("{NFTABLES_CONF} contains a saved copy of onemac's nftables tables"));
-    let advice = "remove the tables `netdev onemac`, `inet onemac` and `arp onemac` from the file; if their \
-         interfaces do not exist yet at boot, Linux 6.1 and 6.12 reject the whole file, including this \
-         host's own firewall";
-    warnings.set(BOOT_FILE, what, advice);
+    warnings
+        .set(&RULES_SAVED_FOR_BOOT, saved.then_some(KernelFault::RulesSavedForBoot { file: NFTABLES_CONF }));
 }
 
 #[cfg(test)]

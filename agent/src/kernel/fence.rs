@@ -21,6 +21,8 @@ use super::Kernel;
 use super::link::Links;
 use super::packet_filter::{ADVERTISEMENT, ICMPV6, SOLICITATION};
 use crate::config::instance::names;
+use crate::observe::conditions::KernelFault;
+use crate::observe::conditions::codes::host::TC_FILTERS_UNAVAILABLE;
 
 /// Attributes from linux/pkt_cls.h for the length and instructions of a classic BPF program.
 const TCA_BPF_OPS_LEN: u16 = 4;
@@ -36,9 +38,6 @@ pub(super) enum Fence {
     Present,
     Missing,
 }
-
-/// Key of the warning that the kernel rejects the tc filters.
-const FENCE: &str = "fence";
 
 impl Kernel {
     /// Attaches the secondary fence to these interfaces. The host can still serve without it, so a failure only raises
@@ -63,17 +62,11 @@ impl Kernel {
             fenced.push(index);
         }
         self.gate.set_fenced(refused.is_none());
-        let what = refused.map(|errno| {
-            format!(
-                "the kernel refuses the tc filters on {} ({}), so `nft flush ruleset` on this host can reset the connections of \
-                 other hosts",
-                names().vip_interface,
-                errno.desc()
-            )
+        let fault = refused.map(|errno| KernelFault::TcFiltersRefused {
+            interface: names().vip_interface.clone(),
+            error: errno.desc().into(),
         });
-        let advice =
-            "load the modules sch_ingress and cls_bpf (CONFIG_NET_SCH_INGRESS and CONFIG_NET_CLS_BPF)";
-        self.warnings.set(FENCE, what, advice);
+        self.warnings.set(&TC_FILTERS_UNAVAILABLE, fault);
     }
 }
 

@@ -21,12 +21,11 @@ use tokio::sync::{mpsc, watch};
 use super::PathState;
 use super::packet::PacketSocket;
 use super::packet_filter::{capture, jump_if_equal, load};
+use crate::observe::conditions::KernelFault;
+use crate::observe::conditions::codes::host::LINK_MONITOR_FAILED;
 use crate::observe::warnings::Warnings;
 use crate::util::clock;
 use crate::util::error::Result;
-
-/// Key of the warning raised when the thread cannot receive frames.
-const WARNING: &str = "frames";
 
 pub struct FrameWatch {
     heartbeat: Duration,
@@ -102,7 +101,7 @@ impl Listener {
             let PathState { index, mac, .. } = self.path.borrow().clone();
             match self.await_frame(index, mac) {
                 Ok(heard) => {
-                    self.warnings.clear(WARNING);
+                    self.warnings.clear(&LINK_MONITOR_FAILED);
                     if heard {
                         let _ = self.notify.try_send(());
                     }
@@ -110,12 +109,7 @@ impl Listener {
                 Err(error) if is_interface_down(&error) => {}
                 // A failure to listen must not be mistaken for a silent link.
                 Err(error) => {
-                    self.warnings.raise(
-                        WARNING,
-                        format!("cannot monitor incoming frames on the VIP interface: {error}"),
-                        "make sure that the agent has CAP_NET_RAW and the host has free memory; until then it cannot \
-                         detect a link that receives nothing",
-                    );
+                    self.warnings.raise(KernelFault::FrameMonitorFailed { error: error.to_string() });
                     let _ = self.notify.try_send(());
                 }
             }

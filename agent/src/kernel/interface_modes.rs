@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use super::ethtool;
-use crate::control::messages::Warning;
+use crate::observe::conditions::KernelFault;
 
 /// The sysfs directory that lists network interfaces.
 const DEVICES: &str = "/sys/class/net";
@@ -45,29 +45,19 @@ fn read(service: &str) -> Vec<Mode> {
     modes
 }
 
-/// Returns a warning for each harmful mode on the service interface or its lower interfaces.
-pub fn check(service: &str) -> Vec<Warning> {
+/// Returns a fault for each harmful mode on the service interface or its lower interfaces.
+pub fn check(service: &str) -> Vec<KernelFault> {
     faults(&read(service))
 }
 
-fn faults(modes: &[Mode]) -> Vec<Warning> {
+fn faults(modes: &[Mode]) -> Vec<KernelFault> {
     let fault = |mode: &Mode| match mode {
         Mode { name, bond: Some(bond), .. } if ["balance-tlb", "balance-alb"].contains(&bond.as_str()) => {
-            Some(Warning::new(
-                format!(
-                    "bond {name} uses mode {bond}, in which its NICs send frames from the cluster MAC; the \
-                     switch learns that address and sends all clients to one host"
-                ),
-                "change the bonding mode to active-backup, balance-xor or 802.3ad",
-            ))
+            Some(KernelFault::BondLeaksClusterMac { bond: name.clone(), mode: bond.clone() })
         }
-        Mode { name, feeds_macvlans: true, .. } => Some(Warning::new(
-            format!(
-                "NIC {name} passes frames directly to the macvlan interface and bypasses onemac's rules, so \
-                 this host serves no clients"
-            ),
-            format!("run `ethtool -K {name} {} off`, then `onemac restart`", ethtool::L2_FWD_OFFLOAD),
-        )),
+        Mode { name, feeds_macvlans: true, .. } => {
+            Some(KernelFault::MacvlanOffload { interface: name.clone(), feature: ethtool::L2_FWD_OFFLOAD })
+        }
         _ => None,
     };
     modes.iter().filter_map(fault).collect()
@@ -80,7 +70,8 @@ mod tests {
     #[test]
     fn harmful_bond_modes_and_macvlan_offload_are_reported() {
         let bond = |mode: &str| Mode { name: "bond0".into(), bond: Some(mode.into()), ..Mode::default() };
-        let what = |modes: &[Mode]| faults(modes).into_iter().map(|fault| fault.what).collect::<String>();
+        let what =
+            |modes: &[Mode]| faults(modes).into_iter().map(|fault| fault.text().what).collect::<String>();
         for mode in ["balance-tlb", "balance-alb"] {
             assert!(what(&[bond(mode)]).contains(mode));
         }

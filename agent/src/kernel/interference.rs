@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::Kernel;
+use crate::observe::conditions::KernelFault;
+use crate::observe::conditions::codes::host::RULES_OVERWRITTEN;
 
 /// Number of ruleset repairs within the [`INTERFERENCE`] window that indicates interference by another process. A firewall
 /// reload causes one or two repairs and interrupts only this host's clients for a few milliseconds, so a burst of
@@ -27,21 +29,10 @@ impl Kernel {
         fight.note(Instant::now(), repaired, rules);
         match (before, fight.on) {
             (false, true) => {
-                let what = what.map_or("the nftables rules were changed", String::as_str);
-                self.warnings.raise(
-                    "fight",
-                    format!(
-                        "another program keeps changing onemac's interfaces or rules on this host (last \
-                         change: {what})"
-                    ),
-                    format!(
-                        "find the program with `nft monitor` and `ip monitor`, and stop it; the other hosts \
-                         serve this host's clients until there has been no change for {} seconds",
-                        INTERFERENCE.1.as_secs()
-                    ),
-                );
+                let (last_change, quiet_s) = (what.cloned(), INTERFERENCE.1.as_secs());
+                self.warnings.raise(KernelFault::RulesOverwritten { last_change, quiet_s });
             }
-            (true, false) => self.warnings.clear("fight"),
+            (true, false) => self.warnings.clear(&RULES_OVERWRITTEN),
             _ => {}
         }
     }

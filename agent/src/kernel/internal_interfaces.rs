@@ -31,6 +31,8 @@ use super::return_path::ReturnPath;
 use super::reverse_path::{self, ReturnRoute, ReversePath};
 use super::rtnl::{self, attribute};
 use crate::config::instance::names;
+use crate::observe::conditions::KernelFault;
+use crate::observe::conditions::codes::host::CONTAINERS_NOT_ROUTED;
 use crate::observe::warnings::Warnings;
 use crate::util::error::Result;
 
@@ -183,18 +185,8 @@ pub fn spawn_monitor(
                     BTreeSet::new()
                 }
             };
-            let what = |n| {
-                format!(
-                    "this host has {n} container interfaces, but only {MAX_INTERNAL_INTERFACES} can be allowed to use \
-                     the VIPs"
-                )
-            };
-            let advice = "attach the containers to a bridge, which counts as one interface";
-            warnings.set(
-                "inside",
-                Some(found.len()).filter(|n| *n > MAX_INTERNAL_INTERFACES).map(what),
-                advice,
-            );
+            let fault = KernelFault::TooManyContainerInterfaces { count: found.len() };
+            warnings.set(&CONTAINERS_NOT_ROUTED, (found.len() > MAX_INTERNAL_INTERFACES).then_some(fault));
             if found != known {
                 tracing::debug!("container interfaces on this host: {found:?}");
                 if !tell(found.clone()) {
@@ -209,12 +201,7 @@ pub fn spawn_monitor(
             }
             tokio::select! {
                 more = news.next() => if more.is_none() {
-                    return warnings.raise(
-                        "inside",
-                        "the kernel has stopped reporting interface changes, so new containers on this host \
-                         cannot use the VIPs",
-                        "onemac restart",
-                    );
+                    return warnings.raise(KernelFault::InterfaceMonitorStopped);
                 },
                 changed = outside.changed() => if changed.is_err() { return },
                 // Retry on a timer, because on a quiet host the next notification may be days away.

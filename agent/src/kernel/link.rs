@@ -26,6 +26,7 @@ use tokio::runtime;
 use super::host_addresses::HostAddress;
 use super::rtnl::{self, attribute, errno, host_prefix, netlink_failure};
 use crate::config::instance::{describe_owner, names};
+use crate::observe::conditions::LocalConflict;
 use crate::util::error::{Failure, Result};
 
 /// The infinite address lifetime (RFC 4861, 4.6.2).
@@ -213,11 +214,11 @@ impl Links {
 
     /// Fails if a VIP is configured on another interface of this host.
     pub async fn ensure_no_local_conflict(&self, vips: &[IpAddr]) -> Result<()> {
-        self.describe_local_conflict(vips).await?.map_or(Ok(()), |what| Err(Failure::failed(what)))
+        self.find_local_conflict(vips).await?.map_or(Ok(()), |what| Err(Failure::failed(what)))
     }
 
-    /// Returns a description of the conflict if a VIP is configured on another interface of this host.
-    pub async fn describe_local_conflict(&self, vips: &[IpAddr]) -> Result<Option<String>> {
+    /// Returns the conflict if a VIP is configured on another interface of this host.
+    pub async fn find_local_conflict(&self, vips: &[IpAddr]) -> Result<Option<LocalConflict>> {
         let ours = self.by_name(&names().vip_interface).await?.map(|device| device.index);
         for message in self.addresses(None).await? {
             let Some(address) = address_of(&message).filter(|a| vips.contains(a)) else { continue };
@@ -225,17 +226,10 @@ impl Links {
                 let device = self.by_index(message.header.index).await?.map(|device| device.name);
                 let device = device.unwrap_or_else(|| format!("number {}", message.header.index));
                 if names().belongs_to_other_instance(&device) {
-                    let whose = describe_owner(&device);
-                    return Ok(Some(format!(
-                        "VIP {address} is already used by another instance on this host; remove it from one \
-                         of the two config files; {whose}"
-                    )));
+                    return Ok(Some(LocalConflict::OtherInstance { vip: address, interface: device }));
                 }
                 let prefix = message.header.prefix_len;
-                return Ok(Some(format!(
-                    "VIP {address} is already configured on interface {device} of this host, which would \
-                     take all of its traffic; run `ip addr del {address}/{prefix} dev {device}`"
-                )));
+                return Ok(Some(LocalConflict::OtherInterface { vip: address, prefix, interface: device }));
             }
         }
         Ok(None)

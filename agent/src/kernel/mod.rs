@@ -61,6 +61,7 @@ use self::return_path::ReturnPath;
 use self::reverse_path::ReversePath;
 pub use self::rtnl::host_prefix;
 use crate::config::instance::{names, other_instances_exist};
+use crate::observe::conditions::LocalConflict;
 use crate::observe::warnings::Warnings;
 use crate::util::error::{Failure, Result};
 
@@ -85,9 +86,9 @@ pub struct Kernel {
 
 /// Returns a description of the conflict if another local interface or a machine outside the cluster has a VIP.
 pub async fn describe_vip_conflict(links: &Links, wanted: &DesiredState) -> Result<Option<String>> {
-    match links.describe_local_conflict(&wanted.vips).await? {
+    match links.find_local_conflict(&wanted.vips).await? {
         None => conflict::describe_conflict(wanted).await,
-        device => Ok(device),
+        Some(conflict) => Ok(Some(conflict.to_string())),
     }
 }
 
@@ -290,17 +291,17 @@ impl Kernel {
         self.path.lock().await.service.clone()
     }
 
-    /// Returns a description of the conflict if another interface of this host has a VIP.
-    pub async fn describe_local_conflict(&self) -> Result<Option<String>> {
+    /// Returns the conflict if another interface of this host has a VIP.
+    pub async fn find_local_conflict(&self) -> Result<Option<LocalConflict>> {
         let vips = self.path.lock().await.wanted.vips.clone();
-        self.links.describe_local_conflict(&vips).await
+        self.links.find_local_conflict(&vips).await
     }
 
     /// Sends gratuitous ARP and unsolicited neighbour advertisements for the VIPs and for the real servers' gateway.
     /// This is skipped if something else has the address, because it would lose its clients.
     pub async fn announce(&self) -> Result<()> {
         let wanted = self.path.lock().await.wanted.clone();
-        if self.links.describe_local_conflict(&wanted.vips).await?.is_some() {
+        if self.links.find_local_conflict(&wanted.vips).await?.is_some() {
             return Ok(());
         }
         let gateway = match &wanted.gateway {

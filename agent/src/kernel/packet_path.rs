@@ -27,7 +27,9 @@ use super::routes::{self, Route};
 use super::sysctl_cache::SysctlCache;
 use super::{Kernel, not_routed, sysctl};
 use crate::config::instance::names;
-use crate::control::messages::Problem;
+use crate::observe::conditions::codes::host::{INTERFACE_MISSING, IPV6_UNAVAILABLE};
+use crate::observe::conditions::codes::network::DATA_PATH_DOWN;
+use crate::observe::conditions::{ClientFault, Ipv6Fault, KernelFault};
 use crate::observe::events::{Kind, NewEvent};
 use crate::util::error::Result;
 
@@ -40,9 +42,6 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Minimum MTU for IPv6, in bytes (RFC 8200, 5).
 pub const IPV6_MTU: u32 = 1280;
-
-/// Key of the warning that the service interface cannot use IPv6.
-const IPV6: &str = "IPv6";
 
 /// The desired state of the packet path, and the interfaces it was last set up on.
 pub(super) struct PacketPath {
@@ -260,12 +259,12 @@ impl Kernel {
         let refused = ipv6_problem(service).filter(|_| vips.iter().any(IpAddr::is_ipv6));
         self.lacks_ipv6.store(refused.is_some(), Ordering::Relaxed);
         match refused {
-            None => self.warnings.clear(IPV6),
-            Some(Problem { what, advice, .. }) if vips.iter().any(IpAddr::is_ipv4) => {
-                self.warnings.raise(IPV6, format!("{what}, so this host serves no IPv6 clients"), advice);
+            None => self.warnings.clear(&IPV6_UNAVAILABLE),
+            Some(fault) if vips.iter().any(IpAddr::is_ipv4) => {
+                self.warnings.raise(ClientFault::Ipv6Unavailable(fault));
                 return Ok(false);
             }
-            Some(Problem { what, advice, .. }) => return Err(failed!("{what}: {advice}")),
+            Some(fault) => return Err(failed!("{fault}")),
         }
         Ok(true)
     }
@@ -287,10 +286,9 @@ impl Kernel {
             ));
         };
         let (named, name) = (&path.configured_name, &device.name);
-        let what = (name != named).then(|| format!("service interface {named} is now called {name}"));
-        let advice =
-            format!("set `interface: {name}` for this host in the config file, or rename the interface back");
-        self.warnings.set("service-device", what, advice);
+        let fault = (name != named)
+            .then(|| KernelFault::InterfaceRenamed { configured: named.clone(), name: name.clone() });
+        self.warnings.set(&INTERFACE_MISSING, fault);
         device.into_service_interface()
     }
 
@@ -381,7 +379,7 @@ impl Kernel {
         let fought = path.interference.on;
         match &outcome {
             Ok(repairs) => {
-                self.warnings.clear("path");
+                self.warnings.clear(&DATA_PATH_DOWN);
                 if !repairs.is_empty() && !fought {
                     let what = format!(
                         "the agent restored what another program had changed: {}",
@@ -392,12 +390,7 @@ impl Kernel {
                 let rules = path.rule_repairs;
                 self.track_interference(&mut path.interference, !repairs.is_empty(), rules, repairs.first());
             }
-            Err(error) => self.warnings.raise(
-                "path",
-                format!("this host cannot set up its interfaces and rules: {error}"),
-                "the other hosts take over its clients; the agent tries again every second and rejoins \
-                 automatically",
-            ),
+            Err(error) => self.warnings.raise(KernelFault::PacketPathFailed { error: error.to_string() }),
         }
         let up = outcome.is_ok() && path.service.carrier && !path.interference.on;
         Some(path.state(up))
@@ -434,21 +427,14 @@ impl Kernel {
 
 /// Returns the reason why the service interface cannot use IPv6, if any. Its settings matter because VIP packets arrive
 /// through it.
-fn ipv6_problem(ServiceInterface { name, mtu, .. }: &ServiceInterface) -> Option<Problem> {
+fn ipv6_problem(ServiceInterface { name, mtu, .. }: &ServiceInterface) -> Option<Ipv6Fault> {
     let setting = format!("net/ipv6/conf/{name}/disable_ipv6");
-    let (what, first) = match sysctl::read(&setting) {
+    match sysctl::read(&setting) {
         // The kernel disables IPv6 on an interface with a smaller MTU (RFC 8200, 5).
-        _ if *mtu < IPV6_MTU => (
-            format!("{name} has an MTU of {mtu}, and IPv6 needs {IPV6_MTU}"),
-            format!("run `ip link set {name} mtu 1500`"),
-        ),
-        Ok(1) => (
-            format!("IPv6 is disabled on {name}, but the cluster has an IPv6 VIP"),
-            format!("run `sysctl -w {setting}=0`"),
-        ),
-        _ => return None,
-    };
-    Some(Problem::new(what, format!("{first}, then restore the interface's IPv6 address")))
+        _ if *mtu < IPV6_MTU => Some(Ipv6Fault::SmallMtu { interface: name.clone(), mtu: *mtu }),
+        Ok(1) => Some(Ipv6Fault::Disabled { interface: name.clone() }),
+        _ => None,
+    }
 }
 
 async fn wait_for_change(events: &mut Option<Events>, of: &[u32], named: &[&str]) -> bool {

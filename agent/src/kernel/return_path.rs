@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use onemac_core::delivery::{IpVersion, PerVersion};
-use onemac_decisions::delivery::return_path::{Baseline, Connectivity, Missing};
+use onemac_decisions::delivery::return_path::{Baseline, Connectivity};
 use onemac_decisions::delivery::versions;
 use parking_lot::Mutex;
 
+use crate::observe::conditions::{ClientFault, Slot};
 use crate::observe::warnings::Warnings;
 use crate::util::clock;
 
@@ -35,18 +36,12 @@ impl ReturnPath {
         vips: &[IpAddr],
         warnings: &Warnings,
     ) {
-        for (version, name) in [(IpVersion::V4, "IPv4"), (IpVersion::V6, "IPv6")] {
+        for (version, is_ipv6) in [(IpVersion::V4, false), (IpVersion::V6, true)] {
             let missing = baseline.check(clock::now(), version, *current.get(version), &self.next_hops());
-            let lost = missing.filter(|_| versions(vips).contains(&version)).map(|missing| match missing {
-                Missing::Address => format!("{device} has lost its {name} address"),
-                Missing::LinkLocalAddress => format!("{device} has no link-local address (fe80::)"),
-                Missing::DefaultRoute => format!("this host has lost its {name} default route"),
-            });
+            let lost = missing.filter(|_| versions(vips).contains(&version));
             self.lost[place(version)].store(lost.is_some(), Ordering::Relaxed);
-            let what = lost.map(|lost| format!("{lost}, so it cannot reply to all {name} clients"));
-            let advice = "restore it (compare `ip address` and `ip route` with another host), or restart this host's \
-                 networking; if you removed it on purpose, run `onemac restart`";
-            warnings.set(&format!("way back of {name}"), what, advice);
+            let fault = |missing| ClientFault::ReturnPathLost { is_ipv6, interface: device.into(), missing };
+            warnings.set(Slot::return_path(is_ipv6), lost.map(fault));
         }
     }
 

@@ -14,10 +14,9 @@ use rtnetlink::Handle;
 
 use super::rtnl::{self, attribute};
 use super::sysctl;
+use crate::observe::conditions::ClientFault;
+use crate::observe::conditions::codes::network::REVERSE_PATH_FILTER;
 use crate::observe::warnings::Warnings;
-
-/// Key of the warning about reverse path filtering.
-const KEY: &str = "rp_filter";
 
 /// An address that only a default route should match. It is reserved for benchmarking (RFC 2544), and nothing is sent
 /// to it.
@@ -74,16 +73,11 @@ impl ReversePath {
         let dropped = route.as_ref().and_then(|_| dropped(&fs::read_to_string("/proc/net/netstat").ok()?));
         self.drops.lock().record(crate::util::clock::now(), dropped);
         let route = route.filter(|route| !route.has_routed_clients || self.drops_clients());
-        let what = route.map(|ReturnRoute { interface, .. }| {
-            format!(
-                "{service} has strict reverse path filtering (rp_filter is 1), but replies to remote clients are routed through \
-                 {interface}, so this host drops the IPv4 requests of those clients"
-            )
+        let fault = route.map(|route| ClientFault::ReversePathFilter {
+            interface: service,
+            reply_interface: route.interface,
         });
-        let advice = format!(
-            "run `sysctl -w net/ipv4/conf/{service}/rp_filter=2`, or route the replies to clients through {service}"
-        );
-        warnings.set(KEY, what, advice);
+        warnings.set(&REVERSE_PATH_FILTER, fault);
     }
 
     /// Returns whether this host is known to drop client packets. This stays `false` as long as all clients are on its

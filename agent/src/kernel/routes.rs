@@ -22,6 +22,8 @@ use super::Kernel;
 use super::link::{Links, ServiceInterface};
 use super::rtnl::{self, attribute, family, netlink_failure};
 use crate::config::instance::names;
+use crate::observe::conditions::KernelFault;
+use crate::observe::conditions::codes::host::LOCAL_CLIENTS_NOT_ROUTED;
 use crate::util::error::Result;
 
 const _: () = assert!(
@@ -86,9 +88,6 @@ pub(super) fn deletion(vip: IpAddr) -> RouteMessage {
     Route { is_local: true, to: vip.into(), interface: 0, metric, source: None, mtu: None }.message()
 }
 
-/// Key of the warning that local clients have no route to other hosts.
-const LOCAL_CLIENTS: &str = "own programs";
-
 impl Kernel {
     /// Installs the routes unless the kernel still has them. `installed` records the last successful installation.
     pub(super) async fn ensure_routes(
@@ -101,16 +100,8 @@ impl Kernel {
         }
         let failure = self.links.set_routes(&wanted).await.err();
         *installed = failure.is_none().then_some(wanted);
-        let what = failure.map(|error| {
-            format!(
-                "{error}, so programs on this host or clients in a VIP's subnet may not reach the service"
-            )
-        });
-        self.warnings.set(
-            LOCAL_CLIENTS,
-            what,
-            "the agent tries again every second; see `ip route show table all proto 147`",
-        );
+        let fault = failure.map(|error| KernelFault::RoutesNotInstalled { error: error.to_string() });
+        self.warnings.set(&LOCAL_CLIENTS_NOT_ROUTED, fault);
     }
 }
 

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::lock::{Lock, common_file};
 use crate::config::instance;
+use crate::observe::conditions::KernelFault;
 use crate::observe::warnings::Warnings;
 use crate::storage::files;
 use crate::storage::files::Origin;
@@ -222,19 +223,11 @@ impl SavedSysctls {
 fn rename_corrupt_file(file: &Path, error: &serde_json::Error, warnings: &Warnings) -> Result<()> {
     let aside = file.with_extension("json.broken");
     fs::rename(file, &aside).map_err(cannot!("rename the damaged file {}", file.display()))?;
-    warnings.raise(
-        "sysctls",
-        format!(
-            "cannot read the saved sysctl values in {} ({error}), so the sysctls that an earlier agent \
-             changed cannot be restored",
-            file.display()
-        ),
-        format!(
-            "compare the sysctls in docs/reference/sysctls.md with {} and /etc/sysctl.d, then restart the \
-             agent",
-            aside.display()
-        ),
-    );
+    warnings.raise(KernelFault::SysctlBackupUnreadable {
+        file: file.into(),
+        moved_to: aside,
+        error: error.to_string(),
+    });
     Ok(())
 }
 

@@ -16,10 +16,10 @@ use onemac_xdp::{Program, is_ours};
 use parking_lot::Mutex;
 
 use super::link::{Interface, Links};
+use crate::observe::conditions::KernelFault;
+use crate::observe::conditions::codes::host::XDP_UNAVAILABLE;
 use crate::observe::warnings::Warnings;
 
-/// Key of the warnings about XDP.
-const XDP: &str = "xdp";
 const OFF: &str = "off";
 
 /// `XDP_FLAGS_SKB_MODE` and `XDP_FLAGS_DRV_MODE` from linux/if_link.h.
@@ -51,10 +51,8 @@ impl XdpProgram {
     /// Loads the program if the configuration enables it. The second return value is for the thread that updates the
     /// rules.
     pub fn load(mode: Mode, warnings: Warnings) -> (Self, XdpFilter) {
-        let advice = "nftables drops the other hosts' packets instead, which uses more CPU";
-        let load = || {
-            onemac_xdp::XdpFilter::load().map_err(|error| warnings.raise(XDP, error.to_string(), advice)).ok()
-        };
+        let warn = |error| warnings.raise(KernelFault::XdpNotLoaded { error });
+        let load = || onemac_xdp::XdpFilter::load().map_err(|error| warn(error.to_string())).ok();
         let (reject, program) = (mode != Mode::Off).then(load).flatten().unzip();
         (
             XdpProgram { mode, program, attached_mode: OFF.into(), refused_by: 0.into(), warnings },
@@ -90,12 +88,7 @@ impl XdpProgram {
         }
         if device.xdp.is_some_and(|there| !is_ours(there.program)) {
             if self.program.is_some() {
-                let what = format!("another program has attached an XDP program to {}", device.name);
-                self.warnings.raise(
-                    XDP,
-                    what,
-                    "set `xdp: off`, or detach that program with `ip link set INTERFACE xdp off`",
-                );
+                self.warnings.raise(KernelFault::XdpInUse { interface: device.name.clone() });
             }
             return OFF;
         }
@@ -110,7 +103,7 @@ impl XdpProgram {
         }
         match links.set_xdp(device.index, program.fd.as_raw_fd(), mode).await {
             Ok(()) => {
-                self.warnings.clear(XDP);
+                self.warnings.clear(&XDP_UNAVAILABLE);
                 name(mode == NATIVE)
             }
             Err(errno) => {
@@ -119,13 +112,8 @@ impl XdpProgram {
                     tracing::info!("the driver of {} does not support XDP: {}", device.name, errno.desc());
                     return OFF;
                 }
-                let (mode, why) = (self.mode.as_str(), errno.desc());
-                let what = format!("cannot attach the XDP program to {} (`xdp: {mode}`): {why}", device.name);
-                self.warnings.raise(
-                    XDP,
-                    what,
-                    "set `xdp: auto`; until then, nftables alone drops the other hosts' packets",
-                );
+                let (interface, error) = (device.name.clone(), errno.desc().into());
+                self.warnings.raise(KernelFault::XdpNotAttached { interface, mode: self.mode, error });
                 OFF
             }
         }

@@ -92,9 +92,9 @@ impl Log {
     pub fn warn_of_losses(&self, before: Losses, warnings: &Warnings) -> Losses {
         let losses = self.losses();
         if losses.ongoing {
-            warnings.raise_fault_for(WARNING_DURATION, LocalFault::LogBlocked);
+            warnings.raise_for(WARNING_DURATION, LocalFault::LogBlocked);
         } else if losses != before {
-            warnings.raise_fault_for(WARNING_DURATION, LocalFault::LogLinesDropped { count: losses.lines });
+            warnings.raise_for(WARNING_DURATION, LocalFault::LogLinesDropped { count: losses.lines });
         }
         losses
     }

@@ -272,7 +272,8 @@ mod tests {
     #[test]
     fn firewall_warning_replaces_the_health_warning_that_it_explains() {
         let mut status = example();
-        let firewall = Warning { blocked_services: vec!["web".into()], ..Warning::new("blocked", "accept") };
+        let firewall =
+            Warning { blocked_services: vec!["web".into()], ..Warning::example("blocked", "accept") };
         let failing = [("web", "a"), ("web", "b"), ("dns", "a")];
         status.warnings = failing.map(|(service, host)| unhealthy(service, host, "timeout")).into();
         status.warnings.push(firewall);
@@ -288,9 +289,9 @@ mod tests {
     fn urgent_warnings_come_first() {
         let mut status = example();
         status.warnings = vec![
-            Warning::new("log lines are lost", "look"),
+            Warning::example("log lines are lost", "look"),
             down("b"),
-            Problem::new("outage", "resume").urgent_if(true).into(),
+            Warning { urgent: true, ..Warning::example("outage", "resume") },
         ];
         let first = |status: &Status| {
             group_warnings(status).into_iter().map(|it| it.what[0].clone()).collect::<Vec<_>>()

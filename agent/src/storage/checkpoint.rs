@@ -11,6 +11,8 @@ use onemac_core::view::ConfigId;
 use serde::{Deserialize, Serialize};
 
 use crate::control::messages::VERSION;
+use crate::observe::conditions::LocalFault;
+use crate::observe::conditions::codes::host::STATE_NOT_SAVED;
 use crate::observe::warnings::Warnings;
 use crate::storage::files;
 use crate::util::clock;
@@ -21,11 +23,7 @@ pub const FILE: &str = "life.json";
 /// Version of the file format. A file that has a different version or cannot be parsed is ignored.
 const FORMAT_VERSION: u32 = 1;
 
-/// Key of the warning that the checkpoint cannot be written.
-const WARNING: &str = "checkpoint";
-
-/// Key of the warning about a slow write, and how long that warning stays active.
-const SLOW: &str = "run directory";
+/// How long the warning about a slow write stays active.
 const SLOW_WARNING_DURATION: Duration = Duration::from_secs(10);
 
 /// Contents of the checkpoint file.
@@ -97,12 +95,7 @@ impl CheckpointFile {
         self.save(core);
         let took = clock::now().since(began);
         if took > heartbeat {
-            let ms = took.as_millis();
-            let what = format!(
-                "a write to the run directory took {ms} ms; if one takes longer than the lease, this host loses its slices"
-            );
-            let advice = "put the run directory on a tmpfs such as /run (see --run-dir)";
-            self.warnings.raise_for(SLOW, SLOW_WARNING_DURATION, what, advice);
+            self.warnings.raise_for(SLOW_WARNING_DURATION, LocalFault::RunDirectorySlow { took });
         }
     }
 
@@ -125,25 +118,16 @@ impl CheckpointFile {
         let written = files::write(&self.path, &self.content);
         self.unwritten = written.is_err();
         let Err(why) = written else {
-            self.warnings.clear(WARNING);
+            self.warnings.clear(&STATE_NOT_SAVED);
             return true;
         };
-        let (file, dir) = (self.path.display(), self.path.parent().unwrap_or(&self.path).display());
-        let what = format!("cannot write the checkpoint {file}: {why}");
-        match fs::remove_file(&self.path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => self.warnings.raise(
-                WARNING,
-                format!("{what}; the existing checkpoint is out of date and cannot be removed: {error}"),
-                format!("make {dir} writable, and remove {file} before you start an agent"),
-            ),
-            _ => self.warnings.raise(
-                WARNING,
-                format!(
-                    "{what}; after a restart, the agent will have to rejoin the cluster as a new incarnation"
-                ),
-                format!("free space in {dir}, which should be on a tmpfs such as /run (see --run-dir)"),
-            ),
-        }
+        let (file, error) = (self.path.clone(), why.to_string());
+        self.warnings.raise(match fs::remove_file(&self.path) {
+            Err(removal) if removal.kind() != ErrorKind::NotFound => {
+                LocalFault::CheckpointStale { file, error, removal_error: removal.to_string() }
+            }
+            _ => LocalFault::CheckpointNotSaved { file, error },
+        });
         false
     }
 }

@@ -15,6 +15,8 @@ use onemac_core::time::Time;
 use onemac_decisions::message::MAX_BODY_LEN;
 use serde::{Deserialize, Serialize};
 
+use crate::observe::conditions::{LocalFault, RecordingFailure};
+
 /// Maximum size of an entry, in bytes. Reports are the largest valid entries, so anything longer is corrupt.
 const ENTRY_MAX: u32 = 2 * MAX_BODY_LEN as u32;
 
@@ -76,19 +78,19 @@ impl Recorder {
         Ok(Recorder { entries: Some(entries), ended, path: path.into() })
     }
 
-    /// Appends an entry. Returns an error with the reason if the recording had to stop.
-    pub fn record(&mut self, entry: Entry) -> Result<(), String> {
+    /// Appends an entry. Returns the fault if the recording had to stop.
+    pub fn record(&mut self, entry: Entry) -> Result<(), LocalFault> {
         let Some(entries) = &self.entries else { return Ok(()) };
-        let why = match entries.try_send(entry) {
+        let cause = match entries.try_send(entry) {
             Ok(()) => return Ok(()),
-            Err(TrySendError::Full(_)) => "the disk is too slow".into(),
+            Err(TrySendError::Full(_)) => RecordingFailure::SlowDisk,
             Err(TrySendError::Disconnected(_)) => self
                 .ended
                 .try_recv()
-                .map_or_else(|_| "the writer thread exited".into(), |error| error.to_string()),
+                .map_or(RecordingFailure::WriterExited, |error| RecordingFailure::Io(error.to_string())),
         };
         self.entries = None;
-        Err(format!("recording to {} has stopped: {why}", self.path.display()))
+        Err(LocalFault::RecordingStopped { file: self.path.clone(), cause })
     }
 
     /// Returns whether a recording is in progress.
@@ -221,7 +223,10 @@ mod tests {
         // Write more entries than the pipe and the queue can hold.
         let why =
             (0..100_000).find_map(|i| recorder.record(Entry::Input(Time(i), Input::Tick)).err()).unwrap();
-        assert!(why.contains("too slow"), "{why}");
+        assert!(
+            matches!(why, LocalFault::RecordingStopped { cause: RecordingFailure::SlowDisk, .. }),
+            "{why:?}"
+        );
         assert_eq!(recorder.record(Entry::Input(Time(0), Input::Tick)), Ok(()), "told once");
         assert!(!recorder.finish(Duration::from_millis(1)), "still at it");
         drop(reader);

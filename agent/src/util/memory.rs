@@ -18,7 +18,8 @@ pub fn lock(warnings: &Warnings) {
     let lock = |flags| mlockall(flags).map_err(|error| format!("mlockall: {error}"));
     let locked =
         check_lock_allowed().and_then(|()| lock(MlockAllFlags::MCL_CURRENT)).and_then(|()| lock(on_fault));
-    warnings.set_fault(&MEMORY_NOT_LOCKED, locked.err().map(|error| LocalFault::MemoryNotLocked { error }));
+    let fault = |error| LocalFault::MemoryNotLocked { error, environment: Environment::detect() };
+    warnings.set(&MEMORY_NOT_LOCKED, locked.err().map(fault));
 }
 
 /// Returns an error if this process is not allowed to lock all of its memory.

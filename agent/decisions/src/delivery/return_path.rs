@@ -27,8 +27,8 @@ pub struct Connectivity {
     pub can_resolve_neighbours: bool,
 }
 
-/// The part of the return path that a host has lost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The part of the return path that a host has lost. It is sent to peers, so only append variants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Missing {
     /// Its last address on the service interface.
     Address,

@@ -1,5 +1,5 @@
-//! Encodes the body fields added in protocol versions 8 and 9 ([`ReportExtension`], then [`Extras`]) so that version 7 hosts
-//! ignore them.
+//! Encodes the body fields added in protocol versions 8 and 9 ([`ReportExtension`], [`Extras`], then any faults) so that
+//! version 7 hosts ignore them.
 //!
 //! A body lists the 8-byte run IDs of the other agents that its sender has heard from, and a version 7 host only looks
 //! for its own ID there. The entries after [`MARK`] in that list can therefore carry an extension. It consists of a
@@ -8,19 +8,27 @@
 use onemac_core::report::{Extras, ReportExtension};
 
 use super::body::RunId;
+use crate::faults::EncodedFault;
 
 /// The entry that marks the start of an extension. Run IDs are random, so none of them has this value.
 const MARK: RunId = *b"onemac+8";
 
 /// All extension fields that a host adds to its reports.
-pub type Additions = (ReportExtension, Extras);
+pub type Additions = (ReportExtension, Extras, Vec<EncodedFault>);
 
 /// Appends the extension to a body's list of run IDs.
 pub fn append(mut runs: Vec<RunId>, more: &Additions) -> Vec<RunId> {
     if *more == Additions::default() {
         return runs;
     }
-    let content = postcard::to_extend(more, vec![0; 2]).unwrap_or_default();
+    // An empty list of faults is omitted. A field added after it will need the list to be present.
+    let content = match more {
+        (extension, extras, faults) if faults.is_empty() => {
+            postcard::to_extend(&(extension, extras), vec![0; 2])
+        }
+        all => postcard::to_extend(all, vec![0; 2]),
+    };
+    let content = content.unwrap_or_default();
     let length = (content.len() - 2) as u16;
     let bytes = [&length.to_le_bytes(), &content[2..]].concat();
     runs.push(MARK);
@@ -40,7 +48,8 @@ pub fn decode(list: &[RunId]) -> Additions {
         bytes.split_first_chunk().and_then(|(length, rest)| rest.get(..u16::from_le_bytes(*length).into()));
     // A later release may have appended more fields.
     let Some(Ok((more, rest))) = content.map(postcard::take_from_bytes) else { return Additions::default() };
-    (more, postcard::take_from_bytes(rest).map_or_else(|_| Extras::default(), |(extras, _)| extras))
+    let (extras, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+    (more, extras, postcard::from_bytes(rest).unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -50,7 +59,8 @@ mod tests {
     #[test]
     fn extension_round_trips_and_preserves_run_ids() {
         let extras = Extras { self_check_failed: true, ..Extras::default() };
-        let more = (ReportExtension { protocol_version: 9, ..ReportExtension::default() }, extras);
+        let more =
+            (ReportExtension { protocol_version: 9, ..ReportExtension::default() }, extras, vec![vec![5]]);
         let runs = vec![[1; 8], [2; 8]];
         let list = append(runs.clone(), &more);
         assert_eq!(list[..2], runs);
@@ -68,6 +78,19 @@ mod tests {
         let mut cell = [0xff; 8];
         cell[..2].copy_from_slice(&(content.len() as u16).to_le_bytes());
         cell[2..][..content.len()].copy_from_slice(&content);
-        assert_eq!(decode(&[MARK, cell]), (more, Extras::default()));
+        assert_eq!(decode(&[MARK, cell]), (more, Extras::default(), Vec::new()));
+    }
+
+    #[test]
+    fn faults_are_appended_only_if_there_are_any() {
+        let bytes = |faults| {
+            let extension = ReportExtension { protocol_version: 9, ..ReportExtension::default() };
+            append(Vec::new(), &(extension, Extras::default(), faults)).concat()
+        };
+        assert_eq!(bytes(Vec::new()), b"onemac+8\x0a\0\x09\0\0\0\0\0\0\0\0\0\0\0\0\0");
+        assert_eq!(
+            bytes(vec![vec![5], vec![2, 7]]),
+            b"onemac+8\x10\0\x09\0\0\0\0\0\0\0\0\0\x02\x01\x05\x02\x02\x07\0\0\0\0\0\0"
+        );
     }
 }

@@ -573,5 +573,5 @@ fn host_learns_previous_incarnation_from_delayed_other_version_message() {
 }
 
 fn additions() -> Additions {
-    (ReportExtension { protocol_version: 8, ..ReportExtension::default() }, Default::default())
+    (ReportExtension { protocol_version: 8, ..ReportExtension::default() }, Default::default(), Vec::new())
 }

@@ -12,7 +12,7 @@ use super::{admin, backend_table};
 use crate::config::setup;
 use crate::control::messages::{Host, Status, Warning, format_slice_count};
 use crate::doctor;
-use crate::observe::conditions::{Unhealthy, codes, host_state};
+use crate::observe::conditions::{Unhealthy, host_state};
 use crate::observe::summary::{WarningGroup, group_warnings, with_code};
 use crate::util::error::Result;
 use crate::util::names::{MAX_NAMES, join_abbreviated, wrap_words};
@@ -27,8 +27,8 @@ pub fn status(run_dir: &Path, json: bool) -> Result<()> {
         return print_json(&full_status(run_dir)?);
     }
     let mut status = sorted_status(run_dir)?;
-    let notes = local_server_warnings(&status).into_iter();
-    status.notes.extend(notes.map(|note| note.code(&codes::service::SERVER_SETUP)));
+    let notes = local_server_warnings(&status);
+    status.notes.extend(notes);
     let screen = io::stdout().is_terminal().then(termion::terminal_size).and_then(io::Result::ok);
     print!(
         "{}",
@@ -370,7 +370,7 @@ mod tests {
         status.hosts = (0..60).map(|n| Host { name: format!("h{n}"), ..host.clone() }).collect();
         status.hosts[50].state = "gone".into();
         for n in 0..40 {
-            status.warnings.insert(0, Warning::new(format!("fault {n}"), format!("remedy {n}")));
+            status.warnings.insert(0, Warning::example(format!("fault {n}"), format!("remedy {n}")));
         }
         let text = text(&status, Some(SMALL));
         let rows: usize = text.lines().map(|line| line.len().div_ceil(80).max(1)).sum();

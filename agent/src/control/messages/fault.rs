@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::observe::conditions::{Code, codes};
-
 /// Subject of a fault that can affect many services, hosts or real servers at once. Clients use it to summarise such
 /// faults in one sentence (see [`crate::observe::summary`]).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,36 +79,12 @@ pub struct Warning {
     pub blocked_services: Vec<String>,
 }
 
-impl Problem {
-    /// Creates a problem with the code `other`. Use [`kind`](Self::kind) or [`code`](Self::code) to classify it.
-    pub fn new(what: impl Into<String>, advice: impl Into<String>) -> Self {
-        let (code, what, advice) = (codes::host::OTHER.id.into(), what.into(), advice.into());
-        Problem { code, what, advice, kind: String::new(), urgent: false, about: None }
-    }
-
-    /// Sets the kind and, unless a code has already been set, the corresponding code.
-    pub fn kind(self, kind: &str) -> Self {
-        let classified =
-            if self.code == codes::host::OTHER.id { self.code(Code::from_kind(kind)) } else { self };
-        Problem { kind: kind.into(), ..classified }
-    }
-
-    pub fn code(self, code: &Code) -> Self {
-        Problem { code: code.id.into(), ..self }
-    }
-
-    pub fn urgent_if(self, urgent: bool) -> Self {
-        Problem { urgent, ..self }
-    }
-}
-
+#[cfg(test)]
 impl Warning {
-    pub fn new(what: impl Into<String>, advice: impl Into<String>) -> Self {
-        Problem::new(what, advice).into()
-    }
-
-    pub fn code(self, code: &Code) -> Self {
-        Warning { code: code.id.into(), ..self }
+    /// Creates a warning with arbitrary text, to test how warnings are displayed.
+    pub fn example(what: impl Into<String>, advice: impl Into<String>) -> Self {
+        let (code, what, advice) = ("other".into(), what.into(), advice.into());
+        Problem { code, what, advice, kind: String::new(), urgent: false, about: None }.into()
     }
 }
 

@@ -11,9 +11,9 @@ use onemac_decisions::refusal::Refusal;
 use super::Driver;
 use crate::config::secret::Secrets;
 use crate::config::setup;
-use crate::control::messages::Warning;
 use crate::daemon::{restart, run_files, secrets};
 use crate::kernel::{PathState, addresses};
+use crate::observe::conditions::codes::service::IPVS_UPDATE_FAILED;
 use crate::storage::applied;
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
@@ -176,8 +176,8 @@ impl Driver {
             ));
         }
         // A new agent would refuse to start while it conflicts with IPVS virtual services created by other software.
-        if let Some(Warning { what, .. }) = self.context.warnings.get("ipvs") {
-            return Err(failed!("{what}; fix that first"));
+        if let Some(fault) = self.context.warnings.get(&IPVS_UPDATE_FAILED) {
+            return Err(failed!("{}; fix that first", fault.text().what));
         }
         self.reread_secrets().map(drop)
     }

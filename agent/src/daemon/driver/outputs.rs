@@ -7,12 +7,14 @@ use onemac_decisions::agent::Output;
 use super::Driver;
 use crate::daemon::{run_files, slice_states};
 use crate::gossip::peer_message::PeerMessage;
+use crate::observe::conditions::ClientFault;
 use crate::util::clock;
 
 impl Driver {
     /// Runs the work that follows every loop iteration.
     pub(super) async fn finish_iteration(&mut self) {
         let Self { probes, context, agent, path, kernel, .. } = self;
+        agent.faults.own = context.warnings.client_affecting().iter().map(ClientFault::encode).collect();
         let seen = probes.tick(clock::now(), context, agent, path, kernel);
         seen.into_iter().for_each(|input| self.handle(input));
         let now = self.now();

@@ -8,11 +8,10 @@ use onemac_core::time::Time;
 use onemac_decisions::delivery::Loss;
 
 use super::Probes;
-use crate::control::messages::{ProbeAges, Problem};
+use crate::control::messages::ProbeAges;
+use crate::observe::conditions::codes::network::PACKET_LOSS;
+use crate::observe::conditions::{ClientFault, Condition, ProbeFault};
 use crate::observe::warnings::Warnings;
-
-/// Key of the warning about intermittent packet loss.
-const LOSS: &str = "loss";
 
 impl Probes {
     /// Returns the time since the last probe from `host`, in milliseconds.
@@ -49,7 +48,7 @@ impl Probes {
     }
 
     /// Returns problems for hosts that are not, or may not be, receiving client traffic.
-    pub fn problems(&self, core: &Status) -> Vec<Problem> {
+    pub fn problems(&self, core: &Status) -> Vec<Condition> {
         let port = self.monitor.config().port;
         let alive = || core.hosts.iter().filter(|host| host.alive);
         let sees_nobody = |by: &HostStatus, version| {
@@ -61,88 +60,37 @@ impl Probes {
         // If no host receives probes, no individual host is marked as having a delivery failure.
         let nobody = alive().nth(1).is_some()
             && super::versions(&self.monitor.config().vips).iter().any(nobody_is_reached);
-        let nobody = nobody.then(|| {
-            let what =
-                "no host receives the probes sent to the cluster MAC, so clients may be unable to reach the VIP";
-            let advice = "enable unknown-unicast flooding on the switch, or with `link: multicast` or `igmp`, forward the \
-                 multicast group to the hosts' ports (see docs/switches.md); if the network cannot flood, use \
-                 `link: relay`, which only needs the hosts to reach each other directly; each host also needs its own address of the \
-                 VIP's IP version on the VIP interface";
-            Problem::new(what, advice).kind("unreached").urgent_if(true)
-        });
+        let nobody = nobody.then_some(ProbeFault::NoHostReached);
         // A switch that has learned the cluster MAC on one port sends all traffic to that port.
         let mut reached = alive().filter(|host| !host.report.no_delivery);
         let alone = match (reached.next(), reached.next()) {
             (Some(one), None) if alive().count() > 2 => Some(&one.name),
             _ => None,
         };
-        let problem = |host: &HostStatus| {
-            let name = &host.name;
-            let (what, advice) = match (host.report.no_delivery, host.report.delivery.arrival) {
-                (true, Arrival::Dropped) => (
-                    format!(
-                        "VIP traffic reaches {name}, but is dropped there before the firewall's input chain, or there is \
-                         no route for the replies"
-                    ),
-                    "run `onemac status` there, and check its routes, reverse path filtering (rp_filter or `fib` rules) \
-                     and other prerouting rules; other hosts are serving its clients in the meantime"
-                        .into(),
-                ),
-                (true, _) if let Some(alone) = alone => (
-                    format!(
-                        "{name} is not receiving VIP traffic; only {alone} is, so the switch has probably learned the \
-                         cluster MAC on the port of {alone}"
-                    ),
-                    format!(
-                        "clear that entry from the switch's MAC table, or wait a few minutes for it to age out; do not \
-                         drain or stop {alone} until then"
-                    ),
-                ),
-                (true, _) => (
-                    format!("{name} is not receiving VIP traffic, or only part of it, although other hosts are"),
-                    "enable unknown-unicast flooding on its switch port, and check for filters, storm control or a wrong \
-                     VLAN; other hosts are serving its clients in the meantime"
-                        .into(),
-                ),
-                (false, Arrival::Filtered) => (
-                    format!("a firewall on {name} drops delivery probes, so the cluster cannot tell whether VIP traffic \
-                         reaches {name}"),
-                    format!("on that host, allow UDP port {port} on the VIP interface, including to the VIPs"),
-                ),
+        let problem = |status: &HostStatus| {
+            let host = status.name.clone();
+            Some(match (status.report.no_delivery, status.report.delivery.arrival) {
+                (true, Arrival::Dropped) => ProbeFault::DroppedOnHost { host },
+                (true, _) if let Some(alone) = alone => {
+                    ProbeFault::ClusterMacLearned { host, receiver: alone.clone() }
+                }
+                (true, _) => ProbeFault::HostNotReached { host },
+                (false, Arrival::Filtered) => ProbeFault::ProbesFiltered { host, port },
                 _ => return None,
-            };
-            Some(Problem::new(what, advice).kind("unreached"))
+            })
         };
-        alive().filter_map(problem).chain(nobody).collect()
+        alive().filter_map(problem).chain(nobody).map(Condition::Probe).collect()
     }
 
     /// Warns about intermittent packet loss, which gossip tolerates but which affects clients.
     pub(super) fn warn_about_loss(&self, warnings: &Warnings) {
         // With a slower heartbeat, probes are sent less often than expected, so do not count any as lost.
-        let loss = self
-            .monitor
-            .history()
-            .loss()
-            .filter(|_| self.monitor.config().heartbeat < self.monitor.history().interval);
-        let where_to_look =
-            "the cable, the switch port (including its MTU) and the NIC error counters (`ip -s link`)";
-        let (what, advice) = match loss {
-            None => return warnings.clear(LOSS),
-            Some(Loss::Here) => (
-                "some packets sent to this host are being lost, which also affects clients".to_owned(),
-                format!("check {where_to_look}, and the switch's storm control settings"),
-            ),
-            Some(Loss::From(hosts)) => {
-                let hosts = hosts.join(" and ");
-                let what = format!(
-                    "some packets sent by {hosts} are being lost, which also affects replies to clients"
-                );
-                let advice = format!(
-                    "check {where_to_look} on {hosts}; `onemac drain --host NAME` sends new clients to other hosts"
-                );
-                (what, advice)
-            }
+        let history = self.monitor.history();
+        let loss = history.loss().filter(|_| self.monitor.config().heartbeat < history.interval);
+        let fault = |loss| match loss {
+            Loss::Here => ClientFault::InboundLoss,
+            Loss::From(hosts) => ClientFault::LossFrom { hosts },
         };
-        warnings.raise(LOSS, what, advice);
+        warnings.set(&PACKET_LOSS, loss.map(fault));
     }
 }

@@ -17,10 +17,10 @@ use super::version_of;
 use crate::config::secret::Key;
 use crate::gossip::probe;
 use crate::kernel::addresses;
+use crate::observe::conditions::LocalFault;
+use crate::observe::conditions::codes::host::PROBE_PORT_IN_USE;
 use crate::observe::warnings::Warnings;
 
-/// Key of the warning raised when a socket cannot be opened.
-const WARNING: &str = "probes";
 /// Delay before retrying after a socket could not be opened.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of probes read per tick. This is more than all hosts send between two ticks, and any excess is read
@@ -55,16 +55,11 @@ impl Sockets {
             match listen(at) {
                 Ok(socket) => {
                     self.open.insert(at, socket);
-                    warnings.clear(WARNING);
+                    warnings.clear(&PROBE_PORT_IN_USE);
                 }
                 Err(error) => {
                     self.next_try = now + RETRY_INTERVAL;
-                    warnings.raise(
-                        WARNING,
-                        format!("cannot listen for delivery probes on {at}: {error}"),
-                        "stop the program that uses this UDP port on the VIP, or choose another gossip port; until then \
-                         this host cannot tell whether VIP traffic reaches it",
-                    );
+                    warnings.raise(LocalFault::ProbeSocketFailed { address: at, error: error.to_string() });
                 }
             }
         }

@@ -18,11 +18,11 @@ use parking_lot::Mutex;
 
 use super::watch::queue_check;
 use super::{Request, Shared};
+use crate::observe::conditions::KernelFault;
+use crate::observe::conditions::codes::host::LEASE_RENEWAL_DEGRADED;
 use crate::util::clock;
 use crate::util::priority;
 
-/// Key of the warning about lease renewals.
-const RENEWAL: &str = "renewal";
 /// Number of consecutive renewals that need a transaction before the agent warns.
 const COMMITS: u32 = 10;
 
@@ -202,8 +202,7 @@ impl LeaseThread {
             }
             // No repair is needed. The rules are unchanged, and no packets arrive while the interface is down.
             Err(error @ Error::InterfaceDown { .. }) => {
-                let advice = "this host serves no clients until the interface is up";
-                self.shared.warnings.raise(RENEWAL, error.to_string(), advice);
+                self.shared.warnings.raise(KernelFault::RenewalInterfaceDown { error: error.to_string() });
                 Ok(())
             }
             Err(error @ Error::LeaseRemoved) => {
@@ -223,15 +222,9 @@ impl LeaseThread {
     fn warn_if_using_transactions(&mut self, renewed: Renewed, device: &str) {
         self.commits = if renewed == Renewed::ByCommit { self.commits + 1 } else { 0 };
         if self.commits < COMMITS {
-            return self.shared.warnings.clear(RENEWAL);
+            return self.shared.warnings.clear(&LEASE_RENEWAL_DEGRADED);
         }
-        let what = format!(
-            "every lease renewal needs an nftables transaction, because the agent's renewal frames on \
-             {device} do not reach table netdev onemac",
-        );
-        let advice = "this delays other users of nftables; run `nft list hooks` and look for another program's \
-             egress chain on that interface";
-        self.shared.warnings.raise(RENEWAL, what, advice);
+        self.shared.warnings.raise(KernelFault::RenewalNeedsTransactions { interface: device.into() });
     }
 
     /// Logs wall clock steps. A forward step expires the lease early, until this renewal. After a backward step, the

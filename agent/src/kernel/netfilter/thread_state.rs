@@ -20,13 +20,13 @@ use super::watch::{Watch, unwatched};
 use super::{Committed, Leftover, Request, Routes, RulesState, Shared, Traces};
 use crate::kernel::connection_reset;
 use crate::kernel::xdp::XdpFilter;
+use crate::observe::conditions::codes::host::RULES_NOT_INSTALLED;
+use crate::observe::conditions::codes::network::MISDIRECTED_TRAFFIC;
+use crate::observe::conditions::{ClientFault, KernelFault};
 use crate::observe::events::{Kind, NewEvent};
 use crate::util::clock;
 use crate::util::priority;
 use crate::util::random;
-
-/// Key of the warning about VIP packets addressed to this host's own MAC address.
-const MISDIRECTED: &str = "misdirected";
 
 /// Tracing of delivery probes stops if it has not been requested for this long.
 const TRACED: Duration = Duration::from_secs(1);
@@ -370,26 +370,13 @@ impl State {
         // Ignore cluster hosts, which relay packets for slices that are being handed over.
         senders.retain(|mac| self.wanted.probes.as_ref().is_none_or(|probes| !probes.hosts.contains(mac)));
         let Some(first) = senders.first() else {
-            return self.shared.warnings.clear(MISDIRECTED);
+            return self.shared.warnings.clear(&MISDIRECTED_TRAFFIC);
         };
-        let consequence = match self.wanted.probes.as_ref().is_some_and(|probes| !probes.relaying.is_empty())
-        {
-            true => "this host has to relay it, and all of those clients depend on this host",
-            false => "the clients of the other hosts get no reply",
-        };
-        self.shared.warnings.raise(
-            MISDIRECTED,
-            format!(
-                "{first} sends VIP traffic to this host's own MAC address instead of the cluster MAC, so \
-                 {consequence}"
-            ),
-            format!(
-                "clear the ARP and neighbour entries for the VIPs on that machine, which is probably a \
-                 router; a static entry must point to {}, and no route to a VIP may use this host as its \
-                 next hop",
-                self.wanted.cluster_mac
-            ),
-        );
+        self.shared.warnings.raise(ClientFault::Misdirected {
+            sender: first.0,
+            cluster_mac: self.wanted.cluster_mac.0,
+            is_relayed: self.wanted.probes.as_ref().is_some_and(|probes| !probes.relaying.is_empty()),
+        });
     }
 
     fn repaired(&self, what: impl Into<String>) {
@@ -436,10 +423,8 @@ impl State {
         } else {
             self.sieve.sync(&self.wanted);
         }
-        let what = refused.as_ref().map(|why| format!("cannot install the nftables rules: {why}"));
-        let advice =
-            "this host serves no clients until they are installed; the agent tries again every second";
-        self.shared.warnings.set("rules", what, advice);
+        let fault = refused.clone().map(|error| KernelFault::RulesNotInstalled { error });
+        self.shared.warnings.set(&RULES_NOT_INSTALLED, fault);
         self.refused = refused;
         if turns {
             self.shared.state_changed.notify_one();

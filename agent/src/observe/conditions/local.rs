@@ -1,17 +1,28 @@
 //! Faults in this host's agent and director, and their messages.
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use onemac_config::Role;
 
-use super::codes::{Code, host, network, service};
+use super::codes::{Code, config, host, network, service};
 use super::text::Text;
+use crate::util::container::Environment;
 
 /// A fault that a subsystem of this agent reports through [`crate::observe::warnings`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LocalFault {
-    GossipAddressMissing { address: IpAddr },
-    MemoryNotLocked { error: String },
+    HeartbeatSocketFailed { interface: String, error: String },
+    HeartbeatNotSent { interface: String, error: String },
+    ProbeSocketFailed { address: SocketAddr, error: String },
+    SecretReused,
+    RunDirectorySlow { took: Duration },
+    CheckpointNotSaved { file: PathBuf, error: String },
+    CheckpointStale { file: PathBuf, error: String, removal_error: String },
+    OverridesNotSaved { error: String },
+    RecordingStopped { file: PathBuf, cause: RecordingFailure },
+    MemoryNotLocked { error: String, environment: Environment },
     LogBlocked,
     LogLinesDropped { count: u64 },
     EventHookFailed { error: String, undelivered: u64 },
@@ -23,10 +34,27 @@ pub enum LocalFault {
     ConnectionTableFull,
 }
 
+/// The reason why a recording has stopped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RecordingFailure {
+    SlowDisk,
+    WriterExited,
+    Io(String),
+}
+
 impl LocalFault {
-    pub fn code(&self) -> &'static Code {
+    pub(super) fn code(&self) -> &'static Code {
         match self {
-            Self::GossipAddressMissing { .. } => &network::GOSSIP_ADDRESS_MISSING,
+            Self::HeartbeatSocketFailed { .. } | Self::HeartbeatNotSent { .. } => {
+                &network::BACKUP_HEARTBEAT_FAILED
+            }
+            Self::ProbeSocketFailed { .. } => &host::PROBE_PORT_IN_USE,
+            Self::SecretReused => &config::SECRET_REUSED,
+            Self::RunDirectorySlow { .. } => &host::RUN_DIRECTORY_SLOW,
+            Self::CheckpointNotSaved { .. }
+            | Self::CheckpointStale { .. }
+            | Self::OverridesNotSaved { .. } => &host::STATE_NOT_SAVED,
+            Self::RecordingStopped { .. } => &host::RECORDING_STOPPED,
             Self::MemoryNotLocked { .. } => &host::MEMORY_NOT_LOCKED,
             Self::LogBlocked | Self::LogLinesDropped { .. } => &host::LOG_LINES_DROPPED,
             Self::EventHookFailed { .. } => &host::EVENT_HOOK_FAILED,
@@ -39,20 +67,80 @@ impl LocalFault {
         }
     }
 
-    pub(super) fn text(&self) -> Text {
+    pub fn text(&self) -> Text {
         match self {
-            Self::GossipAddressMissing { address } => Text::new(
-                format!(
-                    "this host no longer has its gossip address {address}, which the other hosts use to reach it"
-                ),
-                "restore the address and make it permanent (a static address or a DHCP reservation); do not restart \
-                 the agent until then, because it cannot start without it",
+            Self::HeartbeatSocketFailed { interface, error } => Text::new(
+                format!("cannot open the layer 2 heartbeat socket on {interface}: {error}"),
+                "the agent retries every second; until then heartbeats travel only by gossip",
             ),
-            Self::MemoryNotLocked { error } => Text::new(
+            Self::HeartbeatNotSent { interface, error } => Text::new(
+                format!("cannot send layer 2 heartbeats on {interface}: {error}"),
+                "check `ip link` (the MTU must be at least 1280); until then this host's heartbeats travel only \
+                 by gossip",
+            ),
+            Self::ProbeSocketFailed { address, error } => Text::new(
+                format!("cannot listen for delivery probes on {address}: {error}"),
+                "stop the program that uses this UDP port on the VIP, or choose another gossip port; until then \
+                 this host cannot tell whether VIP traffic reaches it",
+            ),
+            Self::SecretReused => Text::new(
+                "another cluster on this segment uses the same secret; this host ignores its messages",
+                "give that cluster its own secret with `onemac keygen`",
+            ),
+            Self::RunDirectorySlow { took } => Text::new(
+                format!(
+                    "a write to the run directory took {} ms; if one takes longer than the lease, this host loses its \
+                     slices",
+                    took.as_millis()
+                ),
+                "put the run directory on a tmpfs such as /run (see --run-dir)",
+            ),
+            Self::CheckpointNotSaved { file, error } => Text::new(
+                format!(
+                    "cannot write the checkpoint {}: {error}; after a restart, the agent will have to rejoin the \
+                     cluster as a new incarnation",
+                    file.display()
+                ),
+                format!(
+                    "free space in {}, which should be on a tmpfs such as /run (see --run-dir)",
+                    directory(file)
+                ),
+            ),
+            Self::CheckpointStale { file, error, removal_error } => Text::new(
+                format!(
+                    "cannot write the checkpoint {}: {error}; the existing checkpoint is out of date and cannot be \
+                     removed: {removal_error}",
+                    file.display()
+                ),
+                format!(
+                    "make {} writable, and remove {} before you start an agent",
+                    directory(file),
+                    file.display()
+                ),
+            ),
+            Self::OverridesNotSaved { error } => Text::new(
+                format!(
+                    "cannot save this host's drain and weight settings, so they will be lost when the agent restarts: \
+                     {error}"
+                ),
+                "free space in the run directory, then repeat the command",
+            ),
+            Self::RecordingStopped { file, cause } => {
+                let cause = match cause {
+                    RecordingFailure::SlowDisk => "the disk is too slow",
+                    RecordingFailure::WriterExited => "the writer thread exited",
+                    RecordingFailure::Io(error) => error,
+                };
+                Text::new(
+                    format!("recording to {} has stopped: {cause}", file.display()),
+                    "start the agent with a --record file on a faster disk, or one with more free space",
+                )
+            }
+            Self::MemoryNotLocked { error, environment } => Text::new(
                 format!(
                     "the agent's memory is not locked ({error}), so under memory pressure it may stall and lose its lease"
                 ),
-                crate::util::container::Environment::detect().memory_lock_advice(),
+                environment.memory_lock_advice(),
             ),
             Self::LogBlocked => Text::new(
                 "the agent is dropping log lines because the log destination is blocked or closed",
@@ -102,4 +190,8 @@ impl LocalFault {
             ),
         }
     }
+}
+
+fn directory(file: &Path) -> std::path::Display<'_> {
+    file.parent().unwrap_or(file).display()
 }

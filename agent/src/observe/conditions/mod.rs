@@ -4,34 +4,49 @@
 //! for display, and nothing may depend on it.
 //!
 //! - `codes` is the table of stable codes, with the explanations that `onemac explain` prints.
-//! - `text` formats conditions as text, delegating three groups of them to `hold`, `local` and `rotation`.
+//! - `text` formats the conditions of the cluster as text, delegating two groups of them to `hold` and `rotation`.
+//! - `local`, `kernel`, `client`, `firewall`, `probe` and `server` each have the conditions and messages of one area.
+//! - `peer` encodes and decodes the faults that hosts report to each other.
+//! - `slot` identifies the warnings that replace each other.
+//! - `status` converts conditions to the entries of the status.
 //! - `event` formats the core's events.
 //! - `health` decodes the reason why a service is considered unhealthy.
 //! - `reference` renders the table for the terminal and for the manual.
-//!
-//! Warnings from the kernel and probe modules still carry their own text, and their code is derived from their key or
-//! kind.
 
+mod client;
 pub mod codes;
 pub mod event;
+mod firewall;
 mod hold;
+mod kernel;
 mod local;
+mod peer;
+mod probe;
 pub mod reference;
 mod rotation;
+mod server;
+mod slot;
+mod status;
 mod text;
 
 use onemac_core::node::HoldReason;
 
 pub use onemac_decisions::unhealthy::Unhealthy;
 
+pub use self::client::{ClientFault, Ipv6Fault, LocalConflict};
 pub use self::codes::Code;
 use self::codes::{cluster, config, network, service};
+pub use self::firewall::{FirewallFault, Traffic};
 pub use self::hold::HoldContext;
-pub use self::local::LocalFault;
+pub use self::kernel::KernelFault;
+pub use self::local::{LocalFault, RecordingFailure};
+pub use self::peer::ReportedFault;
+pub use self::probe::ProbeFault;
 pub use self::rotation::RotationStage;
+pub use self::server::ServerFault;
+pub use self::slot::Slot;
 pub use self::text::{Text, host_state, subject_state};
 use crate::config::secret::SecretId;
-use crate::control::messages::{Problem, Subject};
 
 /// A problem with the cluster or with this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,6 +98,18 @@ pub enum Condition {
     RealServerUnhealthy { service: String, server: String, reason: String },
     /// A subsystem of this agent has a fault.
     Local(LocalFault),
+    /// This host's packet path has a fault.
+    Kernel(KernelFault),
+    /// This host has a fault that affects its clients.
+    Client(ClientFault),
+    /// These peers report a fault that affects their clients.
+    Peer { hosts: Vec<String>, fault: ReportedFault },
+    /// The probes reveal a fault in the network.
+    Probe(ProbeFault),
+    /// A server on this host is not set up for the VIPs.
+    Server(ServerFault),
+    /// The configuration is valid but risky. The text comes from the config crate, which `onemac check` also uses.
+    ConfigAdvice(Text),
     /// A secret rotation is in progress. `accepted` lists this host's secrets, newest first.
     SecretRotation { accepted: Vec<SecretId>, file: String, stage: RotationStage },
     /// These peers run an older release, which supports only `cluster_protocol`.
@@ -155,6 +182,12 @@ impl Condition {
             Self::ServiceUnhealthy { .. } => &service::SERVICE_UNHEALTHY,
             Self::RealServerUnhealthy { .. } => &service::REAL_SERVER_UNHEALTHY,
             Self::Local(fault) => fault.code(),
+            Self::Kernel(fault) => fault.code(),
+            Self::Client(fault) => fault.code(),
+            Self::Peer { .. } => &cluster::PEER_WARNING,
+            Self::Probe(fault) => fault.code(),
+            Self::Server(_) => &service::SERVER_SETUP,
+            Self::ConfigAdvice(_) => &config::CONFIG_ADVICE,
             Self::SecretRotation { .. } => &config::SECRET_ROTATION,
             Self::MixedVersions { .. } => &config::MIXED_VERSIONS,
             Self::LeavingLosesQuorum { .. } => &cluster::LEAVING_LOSES_QUORUM,
@@ -167,45 +200,46 @@ impl Condition {
             Self::Held { outage: true, .. }
             | Self::HostDown { partitioned: true, .. }
             | Self::LeaseExpired
-            | Self::Local(LocalFault::GossipAddressMissing { .. })
+            | Self::Client(_)
             | Self::ServiceUnserved { .. }
             | Self::ServiceUnhealthy { .. } => Severity::Critical,
-            Self::MixedVersions { .. } | Self::LeavingLosesQuorum { .. } => Severity::Notice,
+            Self::Probe(fault) if fault.is_critical() => Severity::Critical,
+            Self::MixedVersions { .. }
+            | Self::LeavingLosesQuorum { .. }
+            | Self::Server(_)
+            | Self::ConfigAdvice(_) => Severity::Notice,
             _ => Severity::Warning,
         }
     }
 
-    /// Returns the affected host, service or real server, for conditions that can apply to several of them at once.
-    pub fn subject(&self) -> Option<Subject> {
-        let state = self.kind();
+    /// Returns the slot that this condition occupies as a warning.
+    pub fn slot(&self) -> Slot {
         match self {
-            Self::HostDown { host, .. } => Some(Subject::host(host, state)),
-            Self::ServiceUnserved { service } => Some(Subject::service(service, state)),
-            Self::ServiceUnhealthy { service, host: on, reason, .. }
-            | Self::RealServerUnhealthy { service, server: on, reason } => {
-                Some(Subject::service(service, state).on(on).with_reason(Some(reason.clone())))
-            }
-            _ => None,
-        }
-    }
-
-    /// Returns the legacy `kind` used in the status and metrics, which predates codes.
-    fn kind(&self) -> &'static str {
-        match self {
-            Self::Held { .. } => codes::HELD_KIND,
-            _ => self.code().kind(),
+            Self::Held { .. } => Slot::HELD,
+            Self::Local(LocalFault::OverridesNotSaved { .. }) => Slot::OVERRIDES,
+            Self::Local(LocalFault::HeartbeatNotSent { .. }) => Slot::HEARTBEAT_SENDING,
+            Self::Kernel(KernelFault::ResponderFailed { .. }) => Slot::RESPONDER,
+            Self::Client(ClientFault::ReturnPathLost { is_ipv6, .. }) => Slot::return_path(*is_ipv6),
+            _ => self.code().into(),
         }
     }
 }
 
-impl From<Condition> for Problem {
-    fn from(condition: Condition) -> Self {
-        let Text { what, advice } = condition.text();
-        let problem = Problem::new(what, advice).kind(condition.kind()).code(condition.code());
-        Problem {
-            about: condition.subject(),
-            ..problem.urgent_if(condition.severity() == Severity::Critical)
-        }
+impl From<LocalFault> for Condition {
+    fn from(fault: LocalFault) -> Self {
+        Self::Local(fault)
+    }
+}
+
+impl From<KernelFault> for Condition {
+    fn from(fault: KernelFault) -> Self {
+        Self::Kernel(fault)
+    }
+}
+
+impl From<ClientFault> for Condition {
+    fn from(fault: ClientFault) -> Self {
+        Self::Client(fault)
     }
 }
 

@@ -1,7 +1,6 @@
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::PathBuf;
 
+use onemac_decisions::delivery::return_path::Missing;
 use onemac_decisions::health::{AWAITING_PREEMPT_DELAY, HELD_DOWN, NOT_YET_CHECKED};
 use serde_json::{Value, json};
 
@@ -10,7 +9,7 @@ use crate::control::messages::Warning;
 
 /// Returns the machine-readable fields of a condition, as `onemac status --json` prints them.
 fn fields(condition: Condition) -> Value {
-    let mut json = serde_json::to_value(Warning::from(Problem::from(condition))).unwrap();
+    let mut json = serde_json::to_value(Warning::from(condition)).unwrap();
     json.as_object_mut().unwrap().retain(|key, _| key != "what" && key != "do");
     json
 }
@@ -66,11 +65,39 @@ fn unhealthy_service_is_critical_unless_clients_fail_over() {
 }
 
 #[test]
-fn untyped_problem_gets_its_code_from_its_kind() {
-    let problem = || Problem::new("what", "advice");
-    assert_eq!(problem().code, "other");
-    assert_eq!(problem().kind("router").code, "gateway-unreachable");
-    assert_eq!(problem().code(&network::ARP_REPLIES_BLOCKED).kind("router").code, "arp-replies-blocked");
+fn local_warnings_keep_the_kinds_of_release_0_2() {
+    let (error, interface) = (String::new, || "eth0".to_owned());
+    let lost =
+        |is_ipv6| ClientFault::ReturnPathLost { is_ipv6, interface: interface(), missing: Missing::Address };
+    let cases: [(Condition, _, _); 6] = [
+        (lost(false).into(), "way back of IPv4", true),
+        (lost(true).into(), "way back of IPv6", true),
+        (KernelFault::PacketPathFailed { error: error() }.into(), "path", false),
+        (KernelFault::ResponderFailed { error: error() }.into(), "responder", false),
+        (
+            LocalFault::HeartbeatSocketFailed { interface: interface(), error: error() }.into(),
+            "beacon",
+            false,
+        ),
+        (
+            LocalFault::HeartbeatNotSent { interface: interface(), error: error() }.into(),
+            "beacon sending",
+            false,
+        ),
+    ];
+    for (condition, kind, urgent) in cases {
+        let warning = Warning::from(condition);
+        assert_eq!((warning.kind.as_str(), warning.urgent), (kind, urgent));
+    }
+}
+
+#[test]
+fn firewall_warning_lists_the_blocked_services() {
+    let first = FirewallFault::PublishedPortsUntracked { ports: vec!["80/tcp".into()] };
+    assert_eq!(
+        fields(ClientFault::Firewall { first, others: 1, blocked_services: vec!["web".into()] }.into()),
+        json!({ "code": "firewall-drops-traffic", "kind": "firewall", "urgent": true, "blocked_services": ["web"] })
+    );
 }
 
 /// Hosts running release 0.2.0 send and compare exactly these strings.
@@ -81,36 +108,4 @@ fn health_reasons_keep_their_wire_format() {
     let faults = [NOT_YET_CHECKED, AWAITING_PREEMPT_DELAY, HELD_DOWN, "refused"]
         .map(|reason| Unhealthy::decode(reason).is_fault());
     assert_eq!(faults, [false, false, true, true]);
-}
-
-/// Returns the warning keys used in a source file, provided that they are literals or constants defined in that file.
-fn warning_keys(source: &str) -> Vec<String> {
-    let source: String = source.split("#[cfg(test)]\nmod tests").next().unwrap().split_whitespace().collect();
-    let calls = ["raise", "raise_for", "raise_warning", "set"].map(|method| format!("warnings.{method}("));
-    let arguments = calls.iter().flat_map(|call| source.split(call.as_str()).skip(1));
-    let key = |arguments: &str| {
-        let first = arguments.split(',').next()?;
-        let literal = source.split_once(&format!("const{first}:&str=")).map_or(first, |(_, value)| value);
-        Some(literal.strip_prefix('"')?.split('"').next()?.to_owned())
-    };
-    arguments.filter_map(key).collect()
-}
-
-#[test]
-fn every_warning_key_has_a_code() {
-    // `warning_keys` drops all whitespace.
-    let known: BTreeSet<String> =
-        Code::all().flat_map(|code| code.kinds).map(|key| key.replace(' ', "")).collect();
-    let (mut paths, mut checked) = (vec![PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/src"))], 0);
-    while let Some(path) = paths.pop() {
-        if path.is_dir() {
-            paths.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
-        } else if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("tests.rs") {
-            for key in warning_keys(&fs::read_to_string(&path).unwrap()) {
-                assert!(known.contains(&key), "{}: add the key `{key}` to conditions/codes/", path.display());
-                checked += 1;
-            }
-        }
-    }
-    assert!(checked > 20, "only {checked} warnings were found");
 }

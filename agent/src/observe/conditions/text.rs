@@ -5,7 +5,7 @@ use std::fmt;
 use super::{Condition, Excluded, Failover, Unhealthy, hold, rotation};
 
 /// The human-readable description of a condition.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Text {
     /// What has happened, and to which object.
     pub what: String,
@@ -27,6 +27,12 @@ impl Condition {
         match self {
             Self::Held { reason, context, .. } => hold::text(reason, context),
             Self::Local(fault) => fault.text(),
+            Self::Kernel(fault) => fault.text(),
+            Self::Client(fault) => fault.text(),
+            Self::Probe(fault) => fault.text(),
+            Self::Server(fault) => fault.text(),
+            Self::Peer { hosts, fault } => fault.text(hosts),
+            Self::ConfigAdvice(text) => text.clone(),
             Self::SecretRotation { accepted, file, stage } => rotation::text(accepted, file, stage),
             Self::MixedVersions { hosts, cluster_protocol, own_protocol } => Text::new(
                 format!(

@@ -81,13 +81,13 @@ impl Deliveries {
     /// Raises a warning while the command is failing, and clears it otherwise.
     pub fn update_warning(&self, warnings: &Warnings) {
         let fault = |error| LocalFault::EventHookFailed { error, undelivered: self.undelivered };
-        warnings.set_fault(&EVENT_HOOK_FAILED, self.failure.clone().map(fault));
+        warnings.set(&EVENT_HOOK_FAILED, self.failure.clone().map(fault));
     }
 
     /// Clears the failure warning after the command has been removed from the configuration.
     pub fn clear_warning(&mut self, warnings: &Warnings) {
         if self.failure.take().is_some() {
-            warnings.set_fault(&EVENT_HOOK_FAILED, None);
+            warnings.clear(&EVENT_HOOK_FAILED);
         }
     }
 }

@@ -88,7 +88,7 @@ impl Observers {
     /// Processes the thread's messages. Call this about once a second.
     pub fn check(&mut self, warnings: &Warnings) {
         let Some(running) = &mut self.running else {
-            warnings.set_fault(&METRICS_UNAVAILABLE, None);
+            warnings.clear(&METRICS_UNAVAILABLE);
             return self.deliveries.clear_warning(warnings);
         };
         while let Ok(told) = running.messages.try_recv() {
@@ -96,7 +96,7 @@ impl Observers {
                 ObserverMessage::Event(delivery) => self.deliveries.count(delivery),
                 ObserverMessage::Listening(listens) => {
                     let fault = listens.err().map(|error| LocalFault::MetricsUnavailable { error });
-                    warnings.set_fault(&METRICS_UNAVAILABLE, fault);
+                    warnings.set(&METRICS_UNAVAILABLE, fault);
                 }
             }
         }

@@ -329,7 +329,7 @@ mod tests {
         status.mac = evil.into();
         status.interface = evil.into();
         status.view.id = Some(evil.into());
-        status.warnings = vec![Warning::new(evil, evil)];
+        status.warnings = vec![Warning::example(evil, evil)];
         status.services[0].name = evil.into();
         for host in &mut status.hosts {
             host.name = evil.into();

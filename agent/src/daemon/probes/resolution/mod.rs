@@ -21,7 +21,6 @@ use self::proxy::ReplyProxy;
 use self::sockets::ReplySockets;
 use super::sockets::LocalAddresses;
 use crate::config::setup::DEFAULT_SERVICE;
-use crate::control::messages::Warning;
 use crate::daemon::context::Context;
 use crate::kernel::PathState;
 use crate::kernel::discovery::{parse_reply, request, test_reply};
@@ -85,8 +84,7 @@ impl ResolutionProbes {
                 here.with_state(|local| self.monitor.tick_without_socket(local, path.carrier)),
             );
         };
-        let fault = |Warning { what, advice, .. }| Fault { what, advice };
-        let faults = context.warnings.client_affecting().into_iter().map(fault).collect();
+        let faults = context.warnings.client_affecting().into_iter().map(Fault::from).collect();
         let (config, mac) = (&context.config, MacAddr(path.mac));
         here.with_state(|local| {
             let (frames, inputs) = self.monitor.tick(local, !was_open, faults);

@@ -5,19 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use onemac_config::ClusterConfig;
 use onemac_core::delivery::IpVersion;
-use onemac_core::node::{HoldReason, HostStatus, Node, Status};
-use onemac_core::probe_results::{Fault, ForeignHost, ProbeResults};
+use onemac_core::node::{HoldReason, HostStatus, Status};
+use onemac_core::probe_results::{ForeignHost, ProbeResults};
+use onemac_decisions::agent::Agent;
 use onemac_decisions::resolution::select_proxy;
 use onemac_rules::MacAddr;
 
-use crate::control::messages::Problem;
-use crate::observe::conditions::codes;
+use crate::observe::conditions::{Condition, ProbeFault, ReportedFault};
 
-/// Returns the current problems, with advice.
-pub fn problems(me: &str, core: &Status, node: &Node, config: &ClusterConfig) -> Vec<Problem> {
+/// Returns the current problems.
+pub fn problems(me: &str, core: &Status, agent: &Agent, config: &ClusterConfig) -> Vec<Condition> {
     let alive: Vec<&HostStatus> = core.hosts.iter().filter(|host| host.alive).collect();
     let all = HostResults {
-        hosts: alive.iter().map(|host| (host.name.as_str(), node.probe_results_for(&host.name))).collect(),
+        hosts: alive.iter().map(|host| (host.name.as_str(), agent.probe_results_for(&host.name))).collect(),
     };
     let serving = alive.iter().filter(|host| host.report.state.is_serving() && !host.report.no_delivery);
     let serving: Vec<&str> = serving.map(|host| host.name.as_str()).collect();
@@ -27,8 +27,7 @@ pub fn problems(me: &str, core: &Status, node: &Node, config: &ClusterConfig) ->
     if !matches!(core.hold, Some(HoldReason::NoLink | HoldReason::Isolated | HoldReason::HeldDown)) {
         problems.extend(all.lost_routers());
     }
-    problems.extend(all.faults(me));
-    problems
+    problems.into_iter().map(Condition::Probe).chain(all.peer_faults(me, agent)).collect()
 }
 
 /// Probe results reported by each live host.
@@ -36,108 +35,64 @@ struct HostResults<'a> {
     hosts: BTreeMap<&'a str, &'a ProbeResults>,
 }
 
-fn names<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
-    names.into_iter().collect::<Vec<_>>().join(", ")
-}
-
 impl HostResults<'_> {
-    fn foreign_hosts(&self) -> Vec<Problem> {
-        let strangers: BTreeSet<(&str, [u8; 6])> = self
-            .hosts
-            .values()
-            .filter_map(|findings| findings.foreign_host.as_ref())
-            .map(|ForeignHost { address, mac }| (address.as_str(), *mac))
-            .collect();
-        let problem = |(address, mac): (&str, [u8; 6])| {
-            let what = format!(
-                "a machine outside the cluster ({}) is answering for the VIP {address}",
-                MacAddr(mac)
-            );
-            let advice = "remove the VIP from that machine, because it draws clients away from the cluster (on a real \
-                 server, run `onemac realserver apply`); then clear the router's ARP entry for the VIP";
-            Problem::new(what, advice).kind("shared address taken").urgent_if(true)
-        };
-        strangers.into_iter().map(problem).collect()
+    /// Returns the hosts whose results satisfy a predicate.
+    fn hosts_where(&self, matches: impl Fn(&ProbeResults) -> bool) -> Vec<String> {
+        self.hosts.iter().filter(|(_, results)| matches(results)).map(|(host, _)| (*host).into()).collect()
     }
 
-    fn blocked_replies(&self, serving: &[&str], config: &ClusterConfig) -> Vec<Problem> {
-        let mute: BTreeSet<&str> = self
+    fn foreign_hosts(&self) -> Vec<ProbeFault> {
+        let foreign: BTreeSet<(&str, [u8; 6])> = self
             .hosts
             .values()
-            .flat_map(|findings| findings.cannot_send.keys())
-            .map(String::as_str)
+            .filter_map(|results| results.foreign_host.as_ref())
+            .map(|ForeignHost { address, mac }| (address.as_str(), *mac))
             .collect();
-        let stand_in = select_proxy(serving, &mute).map(|host| format!("{host} is replying on its behalf"));
-        let effect = stand_in.unwrap_or_else(|| {
-            "no other host can reply on its behalf, so clients may be unable to resolve the VIP".into()
-        });
-        let problem = |host: &&str| {
-            let misses = |findings: &ProbeResults, version| {
-                findings.cannot_send.get(*host).is_some_and(|of| *of.get(version))
-            };
-            let by = names(
-                self.hosts.iter().filter(|(_, f)| f.cannot_send.contains_key(*host)).map(|(by, _)| *by),
-            );
-            let is_arp = self.hosts.values().any(|findings| misses(findings, IpVersion::V4));
-            let (protocol, guard) = match is_arp {
-                true => ("ARP", "dynamic ARP inspection"),
-                false => ("neighbour discovery", "neighbour discovery inspection"),
-            };
-            Problem::new(
-                format!("{protocol} replies from {host} do not reach {by}; {effect}"),
-                format!(
-                    "its switch port or hypervisor is probably dropping replies that advertise a MAC address other than \
-                     the sender's ({guard}); allow {} for the VIPs on that port",
-                    config.mac
-                ),
-            )
-            .code(&codes::network::ARP_REPLIES_BLOCKED)
+        foreign
+            .into_iter()
+            .map(|(vip, mac)| ProbeFault::ForeignHost { vip: vip.into(), mac: MacAddr(mac) })
+            .collect()
+    }
+
+    fn blocked_replies(&self, serving: &[&str], config: &ClusterConfig) -> Vec<ProbeFault> {
+        let blocked: BTreeSet<&str> =
+            self.hosts.values().flat_map(|results| results.cannot_send.keys()).map(String::as_str).collect();
+        let proxy = select_proxy(serving, &blocked);
+        let fault = |host: &&str| {
+            let is_arp =
+                self.hosts.values().any(|results| results.cannot_send.get(*host).is_some_and(|it| it.v4));
+            ProbeFault::RepliesBlocked {
+                host: (*host).into(),
+                missed_by: self.hosts_where(|results| results.cannot_send.contains_key(*host)),
+                version: if is_arp { IpVersion::V4 } else { IpVersion::V6 },
+                proxy: proxy.map(str::to_owned),
+                cluster_mac: MacAddr(config.mac.octets()),
+            }
         };
-        mute.iter().map(problem).collect()
+        blocked.iter().map(fault).collect()
     }
 
     /// Returns the faults reported by other hosts. The local host's faults are already among its warnings. Hosts that
-    /// report the same fault are grouped on one line.
-    fn faults(&self, me: &str) -> Vec<Problem> {
-        let mut faults: BTreeMap<&Fault, Vec<&str>> = BTreeMap::new();
-        for (host, findings) in self.hosts.iter().filter(|(host, _)| **host != me) {
-            findings.faults.iter().for_each(|fault| faults.entry(fault).or_default().push(host));
-        }
-        let own = self.hosts.get(me).map_or(&[][..], |findings| &findings.faults);
-        faults.retain(|fault, _| !own.contains(fault));
-        let problem = |(fault, hosts): (&Fault, Vec<&str>)| {
-            let hosts = hosts.join(", ");
-            Problem::new(format!("{hosts}: {}", fault.what), format!("on {hosts}: {}", fault.advice))
-                .code(&codes::cluster::PEER_WARNING)
-        };
-        faults.into_iter().map(problem).collect()
+    /// report the same fault are grouped.
+    fn peer_faults(&self, me: &str, agent: &Agent) -> Vec<Condition> {
+        let peers = self.hosts.iter().filter(|(host, _)| **host != me);
+        let reported = peers
+            .map(|(host, results)| (*host, ReportedFault::list(agent.faults.of_peer(host), &results.faults)));
+        ReportedFault::group(reported, &ReportedFault::list(&agent.faults.own, &[]))
     }
 
-    fn lost_routers(&self) -> Vec<Problem> {
+    fn lost_routers(&self) -> Vec<ProbeFault> {
         let routers: BTreeSet<&String> =
-            self.hosts.values().flat_map(|findings| findings.routers.keys()).collect();
-        let problem = |router: &String| {
-            let that = |answers: bool| {
-                let such = self.hosts.iter().filter(move |(_, f)| f.routers.get(router) == Some(&answers));
-                names(such.map(|(host, _)| *host))
-            };
-            let (silent, answered) = (that(false), that(true));
-            let (what, advice) = match (silent.is_empty(), answered.is_empty()) {
-                (true, _) => return None,
-                (false, false) => (
-                    format!(
-                        "router {router} is not responding reliably to {silent}, although it responds to {answered}"
-                    ),
-                    "check the cable, switch port and bond members of the affected host. If it has lost the router \
-                     completely, other hosts have taken over its clients; otherwise run `onemac drain` on it",
-                ),
-                (false, true) => (
-                    format!("router {router} is not responding to any host"),
-                    "check the router and the path to it; clients behind it cannot be reached",
-                ),
-            };
-            Some(Problem::new(what, advice).kind("router").urgent_if(answered.is_empty()))
+            self.hosts.values().flat_map(|results| results.routers.keys()).collect();
+        let fault = |router: &String| {
+            let [unanswered, answered] = [false, true]
+                .map(|replies| self.hosts_where(|results| results.routers.get(router) == Some(&replies)));
+            (!unanswered.is_empty()).then(|| ProbeFault::GatewayUnreachable {
+                router: router.clone(),
+                unanswered,
+                answered,
+            })
         };
-        routers.into_iter().filter_map(problem).collect()
+        routers.into_iter().filter_map(fault).collect()
     }
 }

@@ -129,9 +129,4 @@ codes! {
         "The agent could not listen on the `metrics.listen` address, so metrics and the status page are unavailable. \
          It retries every five seconds."
         "Check the address in the configuration, and use `ss -ltnp` to see whether another program has the port.";
-
-    OTHER "other" []
-        "A warning without a more specific code"
-        "This warning does not belong to any other class."
-        "Follow the advice that is printed with the warning.";
 }

@@ -1,7 +1,6 @@
 //! The table of condition codes. A code never changes once it has been released, but its text may.
 //!
-//! To add a warning, add an entry to the appropriate section, list the warning's key among the entry's kinds, and
-//! regenerate the reference page using the command at the top of that page.
+//! After changing an entry, regenerate the reference page using the command at the top of that page.
 
 /// Declares a constant for each entry, and `ALL`. An entry is `NAME "code" ["kind", ...] "title" "meaning" "action";`.
 macro_rules! codes {
@@ -35,7 +34,7 @@ pub const SECTIONS: &[(&str, &[&Code])] = &[
 pub struct Code {
     /// The stable name, such as `gateway-unreachable`.
     pub id: &'static str,
-    /// The warning keys and `kind` values that map to this code.
+    /// The `kind` values under which conditions with this code are reported. See [`super::Slot`].
     pub kinds: &'static [&'static str],
     pub title: &'static str,
     /// What has happened, and what it means for clients.
@@ -50,16 +49,5 @@ impl Code {
 
     pub fn find(id: &str) -> Option<&'static Code> {
         Code::all().find(|code| code.id == id)
-    }
-
-    /// Returns the warning key and `kind` under which a condition with this code is reported, or an empty string if
-    /// there is none.
-    pub fn kind(&self) -> &'static str {
-        self.kinds.first().copied().unwrap_or_default()
-    }
-
-    /// Returns the first code that lists a warning key or `kind`, or `other` if none does.
-    pub fn from_kind(kind: &str) -> &'static Code {
-        Code::all().find(|code| code.kinds.contains(&kind)).unwrap_or(&host::OTHER)
     }
 }

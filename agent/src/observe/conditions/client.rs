@@ -1,0 +1,225 @@
+//! Faults on one host that affect its clients, and their messages.
+//!
+//! These types are sent to the other hosts in postcard encoding. Only append variants, and never change the fields of a
+//! released one. Their text must not depend on the host that formats it.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use onemac_decisions::delivery::return_path::Missing;
+use onemac_rules::MacAddr;
+use serde::{Deserialize, Serialize};
+
+use super::codes::{Code, host, network};
+use super::firewall::FirewallFault;
+use super::text::Text;
+use crate::config::instance::describe_owner;
+use crate::kernel::IPV6_MTU;
+
+const LOSS_CAUSES: &str =
+    "the cable, the switch port (including its MTU) and the NIC error counters (`ip -s link`)";
+const CONNTRACK_ADVICE: &str = "raise the sysctl net.netfilter.nf_conntrack_max, or set `track: never` for busy \
+    services; until then, `onemac drain` sends new clients to the other hosts (`conntrack -S` counts the drops)";
+
+/// A fault that affects this host's clients or soon will. It is critical, and every host shows it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClientFault {
+    Ipv6Unavailable(Ipv6Fault),
+    ConntrackFull {
+        max: u64,
+    },
+    ConntrackNearlyFull {
+        max: u64,
+    },
+    Firewall {
+        first: FirewallFault,
+        /// Number of further firewall faults.
+        others: usize,
+        /// Only this host's status needs the list, which can be long.
+        #[serde(skip)]
+        blocked_services: Vec<String>,
+    },
+    GossipAddressMissing {
+        address: IpAddr,
+    },
+    InboundLoss,
+    LossFrom {
+        hosts: Vec<String>,
+    },
+    Misdirected {
+        sender: [u8; 6],
+        cluster_mac: [u8; 6],
+        /// Whether this host relays the traffic to its owners.
+        is_relayed: bool,
+    },
+    ReversePathFilter {
+        interface: String,
+        reply_interface: String,
+    },
+    VipConflict(LocalConflict),
+    ReturnPathLost {
+        is_ipv6: bool,
+        interface: String,
+        missing: Missing,
+    },
+}
+
+/// The reason why an interface cannot use IPv6.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Ipv6Fault {
+    SmallMtu { interface: String, mtu: u32 },
+    Disabled { interface: String },
+}
+
+/// A VIP that is configured on another interface of this host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LocalConflict {
+    OtherInstance { vip: IpAddr, interface: String },
+    OtherInterface { vip: IpAddr, prefix: u8, interface: String },
+}
+
+impl ClientFault {
+    pub(super) fn code(&self) -> &'static Code {
+        match self {
+            Self::Ipv6Unavailable(_) => &host::IPV6_UNAVAILABLE,
+            Self::ConntrackFull { .. } | Self::ConntrackNearlyFull { .. } => &host::CONNTRACK_FULL,
+            Self::Firewall { .. } => &network::FIREWALL_DROPS_TRAFFIC,
+            Self::GossipAddressMissing { .. } => &network::GOSSIP_ADDRESS_MISSING,
+            Self::InboundLoss | Self::LossFrom { .. } => &network::PACKET_LOSS,
+            Self::Misdirected { .. } => &network::MISDIRECTED_TRAFFIC,
+            Self::ReversePathFilter { .. } => &network::REVERSE_PATH_FILTER,
+            Self::VipConflict(_) => &network::VIP_CONFLICT,
+            Self::ReturnPathLost { .. } => &network::RETURN_PATH_LOST,
+        }
+    }
+
+    pub(super) fn text(&self) -> Text {
+        match self {
+            Self::Ipv6Unavailable(fault) => {
+                let Text { what, advice } = fault.text();
+                Text::new(format!("{what}, so this host serves no IPv6 clients"), advice)
+            }
+            Self::ConntrackFull { max } => Text::new(
+                format!("the conntrack table is full ({max} entries), so this host drops new connections"),
+                CONNTRACK_ADVICE,
+            ),
+            Self::ConntrackNearlyFull { max } => Text::new(
+                format!("the conntrack table is nearly full (limit: {max} entries)"),
+                CONNTRACK_ADVICE,
+            ),
+            Self::Firewall { first, others, .. } => {
+                let Text { what, advice } = first.text();
+                let more = if *others > 0 { format!(" (and {others} more)") } else { String::new() };
+                Text::new(what + &more, format!("{advice}; see `onemac doctor`"))
+            }
+            Self::GossipAddressMissing { address } => Text::new(
+                format!(
+                    "this host no longer has its gossip address {address}, which the other hosts use to reach it"
+                ),
+                "restore the address and make it permanent (a static address or a DHCP reservation); do not restart \
+                 the agent until then, because it cannot start without it",
+            ),
+            Self::InboundLoss => Text::new(
+                "some packets sent to this host are being lost, which also affects clients",
+                format!("check {LOSS_CAUSES}, and the switch's storm control settings"),
+            ),
+            Self::LossFrom { hosts } => {
+                let hosts = hosts.join(" and ");
+                Text::new(
+                    format!(
+                        "some packets sent by {hosts} are being lost, which also affects replies to clients"
+                    ),
+                    format!(
+                        "check {LOSS_CAUSES} on {hosts}; `onemac drain --host NAME` sends new clients to other hosts"
+                    ),
+                )
+            }
+            Self::Misdirected { sender, cluster_mac, is_relayed } => Text::new(
+                format!(
+                    "{} sends VIP traffic to this host's own MAC address instead of the cluster MAC, so {}",
+                    MacAddr(*sender),
+                    match is_relayed {
+                        true => "this host has to relay it, and all of those clients depend on this host",
+                        false => "the clients of the other hosts get no reply",
+                    }
+                ),
+                format!(
+                    "clear the ARP and neighbour entries for the VIPs on that machine, which is probably a \
+                     router; a static entry must point to {}, and no route to a VIP may use this host as its \
+                     next hop",
+                    MacAddr(*cluster_mac)
+                ),
+            ),
+            Self::ReversePathFilter { interface, reply_interface } => Text::new(
+                format!(
+                    "{interface} has strict reverse path filtering (rp_filter is 1), but replies to remote clients are \
+                     routed through {reply_interface}, so this host drops the IPv4 requests of those clients"
+                ),
+                format!(
+                    "run `sysctl -w net/ipv4/conf/{interface}/rp_filter=2`, or route the replies to clients through \
+                     {interface}"
+                ),
+            ),
+            Self::VipConflict(conflict) => Text::new(
+                conflict.to_string(),
+                "remove the VIP from that interface, because it draws clients away from the cluster",
+            ),
+            Self::ReturnPathLost { is_ipv6, interface, missing } => {
+                let version = if *is_ipv6 { "IPv6" } else { "IPv4" };
+                let lost = match missing {
+                    Missing::Address => format!("{interface} has lost its {version} address"),
+                    Missing::LinkLocalAddress => {
+                        format!("{interface} has no link-local address (fe80::)")
+                    }
+                    Missing::DefaultRoute => format!("this host has lost its {version} default route"),
+                };
+                Text::new(
+                    format!("{lost}, so it cannot reply to all {version} clients"),
+                    "restore it (compare `ip address` and `ip route` with another host), or restart this host's \
+                     networking; if you removed it on purpose, run `onemac restart`",
+                )
+            }
+        }
+    }
+}
+
+impl Ipv6Fault {
+    fn text(&self) -> Text {
+        let (what, first) = match self {
+            Self::SmallMtu { interface, mtu } => (
+                format!("{interface} has an MTU of {mtu}, and IPv6 needs {IPV6_MTU}"),
+                format!("run `ip link set {interface} mtu 1500`"),
+            ),
+            Self::Disabled { interface } => (
+                format!("IPv6 is disabled on {interface}, but the cluster has an IPv6 VIP"),
+                format!("run `sysctl -w net/ipv6/conf/{interface}/disable_ipv6=0`"),
+            ),
+        };
+        Text::new(what, format!("{first}, then restore the interface's IPv6 address"))
+    }
+}
+
+impl fmt::Display for Ipv6Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Text { what, advice } = self.text();
+        write!(f, "{what}: {advice}")
+    }
+}
+
+impl fmt::Display for LocalConflict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::OtherInstance { vip, interface } => write!(
+                f,
+                "VIP {vip} is already used by another instance on this host; remove it from one of the two config \
+                 files; {}",
+                describe_owner(interface)
+            ),
+            Self::OtherInterface { vip, prefix, interface } => write!(
+                f,
+                "VIP {vip} is already configured on interface {interface} of this host, which would take all of its \
+                 traffic; run `ip addr del {vip}/{prefix} dev {interface}`"
+            ),
+        }
+    }
+}

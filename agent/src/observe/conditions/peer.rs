@@ -1,0 +1,166 @@
+//! The faults that hosts report to each other: their encoding, and their messages on the receiving host.
+
+use std::collections::BTreeMap;
+
+use onemac_core::probe_results::Fault;
+use onemac_decisions::faults::EncodedFault;
+
+use super::text::Text;
+use super::{ClientFault, Condition};
+
+/// A fault as reported by a host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReportedFault {
+    Known(ClientFault),
+    /// A fault that was added in a later release.
+    Unknown,
+    /// Text from a host with protocol version 8.
+    Text(Fault),
+}
+
+impl ClientFault {
+    pub fn encode(&self) -> EncodedFault {
+        postcard::to_stdvec(self).unwrap_or_default()
+    }
+}
+
+/// Formats a fault for hosts with protocol version 8, and for recordings.
+impl From<ClientFault> for Fault {
+    fn from(fault: ClientFault) -> Self {
+        let Text { what, advice } = fault.text();
+        Fault { what, advice }
+    }
+}
+
+impl ReportedFault {
+    /// Returns a host's faults. Its text is used only if it sends no encoded faults, because both describe the same ones.
+    pub fn list(encoded: &[EncodedFault], text: &[Fault]) -> Vec<Self> {
+        if encoded.is_empty() {
+            return text.iter().cloned().map(Self::Text).collect();
+        }
+        encoded.iter().map(|bytes| postcard::from_bytes(bytes).map_or(Self::Unknown, Self::Known)).collect()
+    }
+
+    /// Returns one condition for each fault that peers report and this host does not have. Faults are compared by their
+    /// text, because that is all that older hosts send.
+    pub fn group<'a>(peers: impl Iterator<Item = (&'a str, Vec<Self>)>, own: &[Self]) -> Vec<Condition> {
+        let mut groups: BTreeMap<Text, (Self, Vec<String>)> = BTreeMap::new();
+        for (host, faults) in peers {
+            for fault in faults {
+                let (_, hosts) = groups.entry(fault.describe()).or_insert((fault, Vec::new()));
+                hosts.push(host.into());
+                // Several unknown faults of one host are shown as one.
+                hosts.dedup();
+            }
+        }
+        for fault in own {
+            groups.remove(&fault.describe());
+        }
+        groups.into_values().map(|(fault, hosts)| Condition::Peer { hosts, fault }).collect()
+    }
+
+    fn describe(&self) -> Text {
+        match self {
+            Self::Known(fault) => fault.text(),
+            Self::Unknown => Text::new(
+                "a newer release reports a fault that affects clients, which this release cannot describe",
+                "run `onemac status`",
+            ),
+            Self::Text(Fault { what, advice }) => Text::new(what, advice),
+        }
+    }
+
+    pub(super) fn text(&self, hosts: &[String]) -> Text {
+        let Text { what, advice } = self.describe();
+        let hosts = hosts.join(", ");
+        Text::new(format!("{hosts}: {what}"), format!("on {hosts}: {advice}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use onemac_decisions::delivery::return_path::Missing;
+
+    use super::super::{FirewallFault, Ipv6Fault, LocalConflict, Traffic};
+    use super::*;
+
+    #[test]
+    fn faults_keep_their_wire_format() {
+        use ClientFault::*;
+        let (name, vip) = (|| "e".to_owned(), [192, 0, 2, 1].into());
+        let firewall = |first| Firewall { first, others: 2, blocked_services: Vec::new() };
+        let drops = |traffic| {
+            let (protocol, interface) = ("udp".into(), name());
+            firewall(FirewallFault::Drops { traffic, protocol, to: (vip, 53), interface, tracked: true })
+        };
+        let lost = |missing| ReturnPathLost { is_ipv6: true, interface: name(), missing };
+        let cases: [(ClientFault, &[u8]); 18] = [
+            (Ipv6Unavailable(Ipv6Fault::SmallMtu { interface: name(), mtu: 100 }), b"\0\0\x01e\x64"),
+            (Ipv6Unavailable(Ipv6Fault::Disabled { interface: name() }), b"\0\x01\x01e"),
+            (ConntrackFull { max: 128 }, b"\x01\x80\x01"),
+            (ConntrackNearlyFull { max: 5 }, b"\x02\x05"),
+            (
+                drops(Traffic::Gossip { host: name(), from: vip }),
+                b"\x03\0\0\x01e\0\xc0\0\x02\x01\x03udp\0\xc0\0\x02\x01\x35\x01e\x01\x02",
+            ),
+            (
+                drops(Traffic::Requests { service: name() }),
+                b"\x03\0\x01\x01e\x03udp\0\xc0\0\x02\x01\x35\x01e\x01\x02",
+            ),
+            (drops(Traffic::Replies), b"\x03\0\x02\x03udp\0\xc0\0\x02\x01\x35\x01e\x01\x02"),
+            (
+                firewall(FirewallFault::PublishedPortsUntracked { ports: vec![name()] }),
+                b"\x03\x01\x01\x01e\x02",
+            ),
+            (GossipAddressMissing { address: vip }, b"\x04\0\xc0\0\x02\x01"),
+            (InboundLoss, b"\x05"),
+            (LossFrom { hosts: vec![name()] }, b"\x06\x01\x01e"),
+            (
+                Misdirected { sender: *b"sender", cluster_mac: *b"shared", is_relayed: true },
+                b"\x07sendershared\x01",
+            ),
+            (ReversePathFilter { interface: name(), reply_interface: "r".into() }, b"\x08\x01e\x01r"),
+            (
+                VipConflict(LocalConflict::OtherInstance { vip, interface: name() }),
+                b"\x09\0\0\xc0\0\x02\x01\x01e",
+            ),
+            (
+                VipConflict(LocalConflict::OtherInterface { vip, prefix: 24, interface: name() }),
+                b"\x09\x01\0\xc0\0\x02\x01\x18\x01e",
+            ),
+            (lost(Missing::Address), b"\x0a\x01\x01e\0"),
+            (lost(Missing::LinkLocalAddress), b"\x0a\x01\x01e\x01"),
+            (lost(Missing::DefaultRoute), b"\x0a\x01\x01e\x02"),
+        ];
+        for (fault, bytes) in cases {
+            assert_eq!(fault.encode(), bytes, "{fault:?}");
+            assert_eq!(ReportedFault::list(&[bytes.into()], &[]), [ReportedFault::Known(fault)]);
+        }
+    }
+
+    #[test]
+    fn unknown_fault_does_not_hide_the_others() {
+        let faults = ReportedFault::list(&[vec![100, 1, 2], ClientFault::InboundLoss.encode()], &[]);
+        assert_eq!(faults, [ReportedFault::Unknown, ReportedFault::Known(ClientFault::InboundLoss)]);
+    }
+
+    #[test]
+    fn peers_with_the_same_fault_are_grouped() {
+        let loss = ReportedFault::Known(ClientFault::InboundLoss);
+        let full = ReportedFault::Known(ClientFault::ConntrackFull { max: 1 });
+        let peers = [("b", vec![loss.clone(), full.clone()]), ("c", vec![loss.clone()])];
+        assert_eq!(
+            ReportedFault::group(peers.into_iter(), &[full]),
+            [Condition::Peer { hosts: vec!["b".into(), "c".into()], fault: loss }]
+        );
+    }
+
+    #[test]
+    fn text_is_used_only_without_encoded_faults() {
+        let (fault, hosts) = (ClientFault::InboundLoss, ["b".to_owned()]);
+        let text = [Fault::from(fault.clone())];
+        let (old, new) = (ReportedFault::list(&[], &text), ReportedFault::list(&[fault.encode()], &text));
+        assert_eq!(old[0].text(&hosts), new[0].text(&hosts));
+        assert_eq!(new, [ReportedFault::Known(fault)]);
+    }
+}

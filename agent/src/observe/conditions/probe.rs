@@ -1,0 +1,137 @@
+//! Network faults that the probes of all hosts reveal together, and their messages.
+
+use onemac_core::delivery::IpVersion;
+use onemac_rules::MacAddr;
+
+use super::codes::{Code, network};
+use super::text::Text;
+
+/// A network fault that is derived from the probe results of all hosts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ProbeFault {
+    /// No host receives delivery probes.
+    NoHostReached,
+    /// A host misses VIP traffic that other hosts receive.
+    HostNotReached { host: String },
+    /// A host misses VIP traffic, and only `receiver` gets it.
+    ClusterMacLearned { host: String, receiver: String },
+    /// VIP traffic reaches a host, which drops it or cannot reply.
+    DroppedOnHost { host: String },
+    /// A host's firewall drops the delivery probes.
+    ProbesFiltered { host: String, port: u16 },
+    /// A machine outside the cluster answers for a VIP.
+    ForeignHost { vip: String, mac: MacAddr },
+    /// A host's ARP replies or neighbour advertisements are lost. `proxy` replies on its behalf.
+    RepliesBlocked {
+        host: String,
+        missed_by: Vec<String>,
+        version: IpVersion,
+        proxy: Option<String>,
+        cluster_mac: MacAddr,
+    },
+    /// A router does not respond to the hosts in `unanswered`.
+    GatewayUnreachable { router: String, unanswered: Vec<String>, answered: Vec<String> },
+}
+
+impl ProbeFault {
+    pub(super) fn code(&self) -> &'static Code {
+        match self {
+            Self::NoHostReached
+            | Self::HostNotReached { .. }
+            | Self::ClusterMacLearned { .. }
+            | Self::DroppedOnHost { .. }
+            | Self::ProbesFiltered { .. } => &network::VIP_TRAFFIC_NOT_RECEIVED,
+            Self::ForeignHost { .. } => &network::VIP_CONFLICT,
+            Self::RepliesBlocked { .. } => &network::ARP_REPLIES_BLOCKED,
+            Self::GatewayUnreachable { .. } => &network::GATEWAY_UNREACHABLE,
+        }
+    }
+
+    pub(super) fn is_critical(&self) -> bool {
+        match self {
+            Self::NoHostReached | Self::ForeignHost { .. } => true,
+            Self::GatewayUnreachable { answered, .. } => answered.is_empty(),
+            _ => false,
+        }
+    }
+
+    pub(super) fn text(&self) -> Text {
+        match self {
+            Self::NoHostReached => Text::new(
+                "no host receives the probes sent to the cluster MAC, so clients may be unable to reach the VIP",
+                "enable unknown-unicast flooding on the switch, or with `link: multicast` or `igmp`, forward the \
+                 multicast group to the hosts' ports (see docs/switches.md); if the network cannot flood, use \
+                 `link: relay`, which only needs the hosts to reach each other directly; each host also needs its own \
+                 address of the VIP's IP version on the VIP interface",
+            ),
+            Self::HostNotReached { host } => Text::new(
+                format!("{host} is not receiving VIP traffic, or only part of it, although other hosts are"),
+                "enable unknown-unicast flooding on its switch port, and check for filters, storm control or a wrong \
+                 VLAN; other hosts are serving its clients in the meantime",
+            ),
+            Self::ClusterMacLearned { host, receiver } => Text::new(
+                format!(
+                    "{host} is not receiving VIP traffic; only {receiver} is, so the switch has probably learned the \
+                     cluster MAC on the port of {receiver}"
+                ),
+                format!(
+                    "clear that entry from the switch's MAC table, or wait a few minutes for it to age out; do not \
+                     drain or stop {receiver} until then"
+                ),
+            ),
+            Self::DroppedOnHost { host } => Text::new(
+                format!(
+                    "VIP traffic reaches {host}, but is dropped there before the firewall's input chain, or there is \
+                     no route for the replies"
+                ),
+                "run `onemac status` there, and check its routes, reverse path filtering (rp_filter or `fib` rules) \
+                 and other prerouting rules; other hosts are serving its clients in the meantime",
+            ),
+            Self::ProbesFiltered { host, port } => Text::new(
+                format!(
+                    "a firewall on {host} drops delivery probes, so the cluster cannot tell whether VIP traffic \
+                     reaches {host}"
+                ),
+                format!("on that host, allow UDP port {port} on the VIP interface, including to the VIPs"),
+            ),
+            Self::ForeignHost { vip, mac } => Text::new(
+                format!("a machine outside the cluster ({mac}) is answering for the VIP {vip}"),
+                "remove the VIP from that machine, because it draws clients away from the cluster (on a real \
+                 server, run `onemac realserver apply`); then clear the router's ARP entry for the VIP",
+            ),
+            Self::RepliesBlocked { host, missed_by, version, proxy, cluster_mac } => {
+                let (protocol, guard) = match version {
+                    IpVersion::V4 => ("ARP", "dynamic ARP inspection"),
+                    IpVersion::V6 => ("neighbour discovery", "neighbour discovery inspection"),
+                };
+                let effect = match proxy {
+                    Some(proxy) => format!("{proxy} is replying on its behalf"),
+                    None => {
+                        "no other host can reply on its behalf, so clients may be unable to resolve the VIP"
+                            .into()
+                    }
+                };
+                Text::new(
+                    format!("{protocol} replies from {host} do not reach {}; {effect}", missed_by.join(", ")),
+                    format!(
+                        "its switch port or hypervisor is probably dropping replies that advertise a MAC address other \
+                         than the sender's ({guard}); allow {cluster_mac} for the VIPs on that port"
+                    ),
+                )
+            }
+            Self::GatewayUnreachable { router, answered, .. } if answered.is_empty() => Text::new(
+                format!("router {router} is not responding to any host"),
+                "check the router and the path to it; clients behind it cannot be reached",
+            ),
+            Self::GatewayUnreachable { router, unanswered, answered } => Text::new(
+                format!(
+                    "router {router} is not responding reliably to {}, although it responds to {}",
+                    unanswered.join(", "),
+                    answered.join(", ")
+                ),
+                "check the cable, switch port and bond members of the affected host. If it has lost the router \
+                 completely, other hosts have taken over its clients; otherwise run `onemac drain` on it",
+            ),
+        }
+    }
+}

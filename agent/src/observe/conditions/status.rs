@@ -1,0 +1,44 @@
+//! Converts conditions to the problems and warnings of the status.
+
+use super::{ClientFault, Condition, Severity, Text};
+use crate::control::messages::{Problem, Subject, Warning};
+
+impl Condition {
+    /// Returns the affected host, service or real server, for conditions that can apply to several of them at once.
+    fn subject(&self) -> Option<Subject> {
+        let state = self.slot().kind();
+        match self {
+            Self::HostDown { host, .. } => Some(Subject::host(host, state)),
+            Self::ServiceUnserved { service } => Some(Subject::service(service, state)),
+            Self::ServiceUnhealthy { service, host: on, reason, .. }
+            | Self::RealServerUnhealthy { service, server: on, reason } => {
+                Some(Subject::service(service, state).on(on).with_reason(Some(reason.clone())))
+            }
+            _ => None,
+        }
+    }
+}
+
+impl From<Condition> for Problem {
+    fn from(condition: Condition) -> Self {
+        let Text { what, advice } = condition.text();
+        Problem {
+            code: condition.code().id.into(),
+            what,
+            advice,
+            kind: condition.slot().kind().into(),
+            urgent: condition.severity() == Severity::Critical,
+            about: condition.subject(),
+        }
+    }
+}
+
+impl From<Condition> for Warning {
+    fn from(condition: Condition) -> Self {
+        let blocked_services = match &condition {
+            Condition::Client(ClientFault::Firewall { blocked_services, .. }) => blocked_services.clone(),
+            _ => Vec::new(),
+        };
+        Warning { blocked_services, ..Problem::from(condition).into() }
+    }
+}
