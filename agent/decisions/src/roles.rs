@@ -8,7 +8,6 @@ use onemac_config::{ClusterConfig, Mode, Role, RoleHook, Service};
 use onemac_core::report::HostState;
 
 use crate::agent::Agent;
-use crate::health::NOT_YET_CHECKED;
 use crate::unhealthy::Unhealthy;
 
 /// This host has taken on a role, or a reload has added hooks for its current role.
@@ -55,10 +54,11 @@ impl Roles {
             if matches!(agent.state(), HostState::Leaving | HostState::Left) {
                 return Role::Stopped;
             }
-            let is_faulty = match agent.healths.unhealthy_reason(&service.name) {
+            let reason = agent.healths.unhealthy_reason(&service.name);
+            let is_faulty = match reason.as_deref().map(Unhealthy::decode) {
                 // A restarted agent knows that the service was unhealthy, but not yet why.
-                Some(why) if why == NOT_YET_CHECKED => before == Some(Role::Fault),
-                why => why.is_some_and(|why| Unhealthy::decode(&why).is_fault()),
+                Some(Unhealthy::Pending) => before == Some(Role::Fault),
+                reason => reason.is_some_and(Unhealthy::is_fault),
             };
             if is_faulty || !is_link_up || agent.has_delivery_failure() { Role::Fault } else { Role::Standby }
         })
