@@ -53,9 +53,10 @@ def director_mode(lab: Lab) -> None:
     for host in web1, web2:
         (host.etc / "cluster.yaml").write_text(config)
         host.run(reload)
-    lab.wait_until_served_by(REAL_SERVERS)
+    # Send no request before the drain. A real server resets a connection that began before the reload took effect, and
+    # the directors, which do not see that reset, would count the connection until it times out.
+    wait_for("the drain to be accepted", lambda: web1.attempt(drain).returncode == 0)
     web1.run(show)
-    web1.run(drain)
     lab.wait_until_served_by({"real2"})
     web1.run(restore)
     lab.wait_until_served_by(REAL_SERVERS)
