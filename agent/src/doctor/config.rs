@@ -16,7 +16,9 @@ use crate::control::messages::Status;
 use crate::director::engine;
 use crate::kernel::internal_interfaces::{self, ExternalNetwork};
 use crate::kernel::link::{Links, ServiceInterface};
-use crate::kernel::{IPV6_MTU, conflict, describe_vip_conflict, ethtool, interface_modes, sysctl, trial};
+use crate::kernel::{
+    IPV6_MTU, addresses, conflict, describe_vip_conflict, ethtool, interface_modes, sysctl, trial,
+};
 use crate::observe::conditions::KernelFault;
 use crate::observe::warnings::Warnings;
 
@@ -291,20 +293,24 @@ impl Site<'_> {
             Ok(()) => links.ensure_no_local_conflict(vips).await,
             refused => refused,
         };
+        // Skip the VIPs that this host already serves. Its peers would reply for them, possibly with the MAC address
+        // of an earlier configuration.
+        let served: Vec<IpAddr> = addresses::list(Some(&names().vip_interface)).collect();
+        let mut new = wanted.clone();
+        new.vips.retain(|vip| !served.contains(vip));
         let (free, probe_failed) = match held {
-            // Skip this if the VIP interface exists, because only this host would reply, with the cluster MAC, which is
-            // not a conflict.
-            Ok(()) if !there => match conflict::holders(&wanted).await {
+            Ok(()) if new.vips.is_empty() => (Ok(None), false),
+            Ok(()) => match conflict::holders(&new).await {
                 Ok(holders) => (holders.ensure_no_conflict(&wanted), false),
                 Err(error) => (Err(error), true),
             },
-            held => (held.map(|()| None), false),
+            Err(error) => (Err(error), false),
         };
         let root = nix::unistd::geteuid().is_root();
         match free {
             Ok(_) if there => report.note(
                 format!("interface {} already exists", names().vip_interface),
-                "an agent is running on this host, or one was killed",
+                "an agent is running on this host, has stopped only seconds ago, or was killed",
                 "run `onemac doctor` without a file to check that agent, or `onemac clean` to remove what a \
                  killed agent has left behind",
             ),
@@ -313,9 +319,9 @@ impl Site<'_> {
                 "an address conflict would take clients away from the cluster",
             ),
             Ok(Some(mac)) => report.note(
-                format!("{mac} already answers for a VIP, with this cluster's MAC address"),
-                "either a host of this cluster is serving, or another cluster uses the same VIP, in which \
-                 case this host would wait for as long as that machine answers",
+                format!("a VIP is already served with this cluster's MAC address, by the machine {mac}"),
+                "this is expected if another host of this cluster is running; otherwise another cluster uses \
+                 the same VIP, and this host would wait for as long as that machine answers",
                 "if no host of this cluster is running yet, look up the MAC address on the switch to find \
                  the machine, and give one of the clusters another VIP",
             ),
@@ -329,7 +335,8 @@ impl Site<'_> {
             Err(error) => report.bad(
                 "a VIP is already in use",
                 error.to_string(),
-                "remove the address there; only the agents may configure a VIP",
+                "choose an unused address as the VIP, or if this one is right, remove it there; only the agents \
+                 may configure a VIP",
             ),
         }
 

@@ -65,7 +65,7 @@ impl Holders {
         let (vip, mac) = self.others.first_key_value()?;
         Some(format!(
             "VIP {vip} is already used by {mac} on {}, which is either a machine outside the cluster or a host with a \
-             different `mac` setting (this cluster uses {}); remove the address there first",
+             different `mac` setting (this cluster uses {}); choose another VIP, or remove the address there first",
             wanted.interface, wanted.cluster_mac
         ))
     }

@@ -195,3 +195,20 @@ fn doctor_finds_problems_before_first_start() -> Result<()> {
     ensure!(ended.code == 2, "{ended:?}");
     Ok(())
 }
+
+#[test]
+#[ignore = "needs root"]
+fn new_vip_is_checked_while_an_agent_is_running() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(2).lease("3s"))?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    let host = lab.host(1);
+    // A new first VIP also changes the cluster MAC, with which the running hosts must not seem to conflict.
+    let mut config = lab.config().clone();
+    config.vips.insert(0, "192.0.2.99".parse()?);
+    host.write_config(&config)?;
+    ensure_no_faults(before_start(host)?)?;
+
+    lab.router().ip("addr add 192.0.2.99/32 dev eth0")?;
+    ensure_finding(before_start(host)?, &["192.0.2.99 is already used by", "choose an unused address"])
+}

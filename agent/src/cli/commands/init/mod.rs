@@ -117,11 +117,14 @@ fn write_and_check(settings: &Settings, secret: Secret, me: &Member, file: &Path
         .map_err(|why| usage!("these options do not make a valid config, so nothing was written:\n{why}"))?;
     ensure_agent_picks(&config, me)?;
     let secret_file = setup::secret_path(file, &config);
-    write_files(&[
+    let is_new = write_files(&[
         (secret_file.clone(), Secrets::from_secret(secret).to_text(), 0o600),
         (file.into(), text, 0o644),
     ])?;
-    println!("Wrote {} and {}.", file.display(), secret_file.display());
+    match is_new {
+        true => println!("Wrote {} and {}.", file.display(), secret_file.display()),
+        false => println!("{} and {} are already set up.", file.display(), secret_file.display()),
+    }
     println!(
         "This host is {}, with the address {} and the interface {}.\n",
         me.name, me.address, me.interface
@@ -150,8 +153,8 @@ fn ensure_agent_picks(config: &ClusterConfig, me: &Member) -> Result<()> {
 }
 
 /// Creates all of the files, each with its contents and mode, or none of them. A file that already has the right
-/// contents is left alone, so that `join` can be repeated.
-fn write_files(files: &[(PathBuf, String, u32)]) -> Result<()> {
+/// contents is left alone, so that `join` can be repeated. Returns whether any file was created.
+fn write_files(files: &[(PathBuf, String, u32)]) -> Result<bool> {
     let mut created = Vec::new();
     for (file, text, mode) in files {
         if fs::read(file).is_ok_and(|there| there == text.as_bytes()) {
@@ -176,7 +179,7 @@ fn write_files(files: &[(PathBuf, String, u32)]) -> Result<()> {
             _ => failed!("cannot write {file}: {error}"),
         });
     }
-    Ok(())
+    Ok(!created.is_empty())
 }
 
 #[cfg(test)]
@@ -193,9 +196,9 @@ mod tests {
         let write = |text: &str| {
             write_files(&[(secret.clone(), "s".into(), 0o600), (config.clone(), text.into(), 0o644)])
         };
-        write("one").unwrap();
+        assert!(write("one").unwrap());
         assert_eq!(fs::metadata(&secret).unwrap().mode() & 0o777, 0o600);
-        write("one").unwrap();
+        assert!(!write("one").unwrap());
 
         fs::remove_file(&secret).unwrap();
         assert!(write("two").unwrap_err().to_string().contains("cluster.yaml already exists"));

@@ -40,6 +40,11 @@ pub fn detect(
     if let Some(why) = vips.iter().find_map(|vip| unusable_reason(local, *vip)) {
         return Err(usage!("{why}; give --vip an unused address in the hosts' subnet"));
     }
+    if let Some(vip) = vips.iter().find(|vip| peers.contains(vip)) {
+        return Err(usage!(
+            "{vip} is given as both --vip and --peer; give --vip an address that no host uses"
+        ));
+    }
     let local: Vec<&Local> = local.iter().filter(|it| !vips.contains(&it.net.addr())).collect();
     if let Some(own) = local.iter().find(|it| peers.contains(&it.net.addr())) {
         return Err(usage!(
@@ -162,6 +167,7 @@ mod tests {
             ("eth0=192.0.2.81/28", "192.0.2.82", "the network or broadcast address of 192.0.2.80/28"),
             ("eth0=10.0.0.1/24", "10.0.0.2", "this host has 10.0.0.1/24 on eth0"),
             ("eth0=192.0.2.11/24", "192.0.2.11", "this host's own address"),
+            ("eth0=192.0.2.11/24", "192.0.2.80", "both --vip and --peer"),
             ("eth0=192.0.2.11/24", "2001:db8::12", "correct --peer"),
         ] {
             let said = detected(addresses, peer, None);
