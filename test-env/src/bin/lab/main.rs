@@ -14,7 +14,9 @@ mod health;
 mod hostile;
 mod listing;
 mod pair;
+mod power_cut;
 mod queries;
+mod relay;
 mod size;
 mod slices;
 mod soak;
@@ -43,6 +45,7 @@ enum Command {
     Listing(listing::Options),
     Pair(pair::Options),
     Queries(queries::Options),
+    Relay(relay::Options),
     Size(size::Options),
     Slices(slices::Options),
     Soak(soak::Options),
@@ -73,6 +76,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Listing(options) => listing::run(options).map(success),
         Command::Pair(options) => pair::run(options).map(success),
         Command::Queries(options) => queries::run(options).map(success),
+        Command::Relay(options) => relay::run(options).map(success),
         Command::Size(options) => size::run(options).map(success),
         Command::Slices(options) => slices::run(options).map(success),
         Command::Soak(options) => soak::run(options),

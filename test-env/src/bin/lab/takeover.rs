@@ -4,8 +4,7 @@
 //! Run it with `test-env/bench/takeover`.
 
 use std::fs;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -17,9 +16,7 @@ use onemac_test_env::{Lab, Plan, Process, addr};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
-/// Each client sends a query every 10 ms, which is the resolution of the outage measurement.
-const QUERY_LOAD: Load = Load { v4: 50, v6: 0, interval: Duration::from_millis(10) };
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::power_cut::{QUERY_LOAD, cut_power};
 
 /// The high-availability software that manages the VIP.
 #[derive(Clone, Copy)]
@@ -179,19 +176,7 @@ impl Measurements {
 /// Cuts the power of the first host, which holds the VIP under keepalived. Returns the outage in milliseconds.
 fn cut(keeper: Setup) -> Result<u128> {
     let (lab, _programs) = keeper.start()?;
-    let clients = Clients::start(lab.clients(), QUERY_LOAD)?;
-    let served = |since| {
-        lab.wait_until("every client is served", TIMEOUT, || Ok(clients.all_answered_since(since))).map(drop)
-    };
-    served(Instant::now())?;
-    let cut = Instant::now();
-    lab.host(1).power_off()?;
-    // Replies from before the power cut are still in flight.
-    sleep(QUERY_LOAD.interval * 10);
-    served(Instant::now())?;
-    let healed = Instant::now();
-    let silence = clients.stop()?.longest_outage(cut, healed).context("no clients")?;
-    Ok(silence.length.as_millis())
+    Ok(cut_power(&lab, lab.host(1), QUERY_LOAD, || Ok(()))?.as_millis())
 }
 
 /// Runs all setups at once alongside busy loops, without any host failure. Returns the number of takeovers, lost
