@@ -135,7 +135,7 @@ impl Probes {
         let [v4, v6] = IpVersion::BOTH.map(|version| kernel.cannot_serve(version));
         let evidence = Evidence {
             counters: self.counters.poll(now, wanted, &kernel.netfilter),
-            client_frames: self.tap.poll(wanted.client_frames, path, config.mac.octets()),
+            client_frames: self.tap.poll(wanted.client_frames, path, config, &self.own),
             cannot_serve: PerVersion { v4, v6 },
         };
         self.monitor.assess(now, agent, &evidence)

@@ -16,7 +16,6 @@ use super::sockets::LocalAddresses;
 use super::targets::{self, Neighbours};
 use super::{Probes, tap, version_of};
 use crate::daemon::context::Context;
-use crate::gossip::probe;
 use crate::kernel::discovery::{parse_request, request};
 use crate::kernel::packet::PacketSocket;
 use crate::kernel::{Kernel, PathState};
@@ -68,7 +67,9 @@ impl Probes {
         for frame in self.prober.clients.iter().flat_map(tap::frames) {
             let source = frame.get(6..).and_then(|rest| rest.first_chunk().copied());
             let source = source.filter(|mac| *mac != path.mac && !targets::is_host(config, agent, *mac));
-            if let Some(traffic) = source.and_then(|mac| client_traffic(&frame, mac, config, &self.own)) {
+            if let Some(traffic) =
+                source.and_then(|mac| client_traffic(&frame, mac, path.mac, config, &self.own))
+            {
                 agent.reachability.observe(traffic);
             }
         }
@@ -80,7 +81,7 @@ impl Probes {
         let is_wanted = agent.reachability.wants_traffic();
         self.prober.clients.take_if(|socket| !is_wanted || !socket.is_bound_to(path.index));
         if is_wanted && self.prober.clients.is_none() {
-            self.prober.clients = tap::open_with_requests(path.index, config.mac.octets()).ok();
+            self.prober.clients = tap::open_with_requests(path.index, tap::client_mac(config, path.mac)).ok();
         }
     }
 
@@ -123,6 +124,7 @@ impl Probes {
 fn client_traffic(
     frame: &[u8],
     source: [u8; 6],
+    own_mac: [u8; 6],
     config: &ClusterConfig,
     own: &LocalAddresses,
 ) -> Option<Traffic> {
@@ -136,5 +138,5 @@ fn client_traffic(
         _ => return None,
     };
     let traffic = if own.is_on_link(client) { Traffic::Local(source) } else { Traffic::Routed };
-    (frame.starts_with(&config.mac.octets()) && !probe::is_probe(frame)).then_some(traffic)
+    tap::is_client_frame(frame, own_mac, config, own).then_some(traffic)
 }

@@ -1,12 +1,16 @@
-//! A tap on the service interface that watches for client frames sent to the cluster MAC. It adds overhead to every
+//! A tap on the service interface that watches for client frames. It adds overhead to every
 //! frame, so it is only open while two hosts are not receiving each other's probes.
 
+use std::net::IpAddr;
+
 use nix::libc;
+use onemac_config::{ClusterConfig, Link};
 use onemac_core::delivery::PerVersion;
 use socket2::SockFilter;
 
 use super::resolution::sockets::LENGTH;
 pub(super) use super::resolution::sockets::frames;
+use super::sockets::LocalAddresses;
 use crate::gossip::probe;
 use crate::kernel::PathState;
 use crate::kernel::packet::PacketSocket;
@@ -20,16 +24,28 @@ pub(super) struct Tap {
 impl Tap {
     /// Opens or closes the tap according to `wanted`. Returns the IP versions of the client frames that have arrived, or
     /// `None` if the tap is closed.
-    pub(super) fn poll(&mut self, wanted: bool, path: &PathState, mac: [u8; 6]) -> Option<PerVersion<bool>> {
+    pub(super) fn poll(
+        &mut self,
+        wanted: bool,
+        path: &PathState,
+        config: &ClusterConfig,
+        own: &LocalAddresses,
+    ) -> Option<PerVersion<bool>> {
         if self.socket.take_if(|socket| !wanted || !socket.is_bound_to(path.index)).is_some() || !wanted {
             return None;
         }
         if self.socket.is_none() {
-            self.socket =
-                PacketSocket::open_with_filter(path.index, libc::ETH_P_ALL as u16, &frames_to(mac)).ok();
+            self.socket = PacketSocket::open_with_filter(
+                path.index,
+                libc::ETH_P_ALL as u16,
+                &frames_to(client_mac(config, path.mac)),
+            )
+            .ok();
         }
         let mut arrived = PerVersion::default();
-        for frame in frames(self.socket.as_ref()?).iter().filter(|frame| !probe::is_probe(frame)) {
+        for frame in
+            frames(self.socket.as_ref()?).iter().filter(|frame| is_client_frame(frame, path.mac, config, own))
+        {
             let is_ipv6 = frame.get(12..14) == Some(&(libc::ETH_P_IPV6 as u16).to_be_bytes()[..]);
             *if is_ipv6 { &mut arrived.v6 } else { &mut arrived.v4 } = true;
         }
@@ -37,11 +53,38 @@ impl Tap {
     }
 }
 
-/// Opens a socket for frames to the cluster MAC, ARP requests and neighbour solicitations.
-pub(super) fn open_with_requests(index: u32, cluster_mac: [u8; 6]) -> std::io::Result<PacketSocket> {
-    let [to_cluster @ .., _otherwise] = frames_to(cluster_mac);
+/// Returns the MAC address at which client frames reach this host.
+pub(super) fn client_mac(config: &ClusterConfig, own_mac: [u8; 6]) -> [u8; 6] {
+    if config.link == Link::Relay { own_mac } else { config.mac.octets() }
+}
+
+/// Returns whether a frame carries a client's packet. In relay mode, the host's own traffic has the same MAC address, so
+/// the destination IP address decides.
+pub(super) fn is_client_frame(
+    frame: &[u8],
+    own_mac: [u8; 6],
+    config: &ClusterConfig,
+    own: &LocalAddresses,
+) -> bool {
+    let is_served = |to: IpAddr| config.vips.contains(&to) || config.router && !own.is_on_link(to);
+    frame.starts_with(&client_mac(config, own_mac))
+        && !probe::is_probe(frame)
+        && (config.link != Link::Relay || destination(frame).is_some_and(is_served))
+}
+
+fn destination(frame: &[u8]) -> Option<IpAddr> {
+    match frame.get(12..14)? {
+        [0x08, 0x00] => Some(IpAddr::from(*frame.get(30..)?.first_chunk::<4>()?)),
+        [0x86, 0xdd] => Some(IpAddr::from(*frame.get(38..)?.first_chunk::<16>()?)),
+        _ => None,
+    }
+}
+
+/// Opens a socket for frames to `mac`, ARP requests and neighbour solicitations.
+pub(super) fn open_with_requests(index: u32, mac: [u8; 6]) -> std::io::Result<PacketSocket> {
+    let [to_mac @ .., _otherwise] = frames_to(mac);
     let requests = arp_or_icmpv6(Some(REQUEST), SOLICITATION, LENGTH as u32);
-    let program: Vec<_> = to_cluster.into_iter().chain(requests).collect();
+    let program: Vec<_> = to_mac.into_iter().chain(requests).collect();
     PacketSocket::open_with_filter(index, libc::ETH_P_ALL as u16, &program)
 }
 
@@ -58,4 +101,23 @@ fn frames_to(mac: [u8; 6]) -> [SockFilter; 8] {
         capture(LENGTH as u32),
         capture(0),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relay_clients_send_to_a_vip_at_the_hosts_own_mac() {
+        let text = "cluster: a\nsecret_file: s\nlink: relay\nvips: [192.0.2.53]\n\
+                    hosts: [{ name: a, gossip: '192.0.2.1:7946', interface: eth0 }]";
+        let (config, own_mac) = (onemac_config::parse("a.yaml", text).unwrap(), [2, 0, 0, 0, 0, 1]);
+        let is_client = |mac: [u8; 6], last: u8| {
+            let frame = [&mac[..], &[2; 6], &[0x08, 0x00, 0x45], &[0; 15], &[192, 0, 2, last]].concat();
+            is_client_frame(&frame, own_mac, &config, &LocalAddresses::default())
+        };
+        assert!(is_client(own_mac, 53));
+        assert!(!is_client(own_mac, 1), "the host's own traffic");
+        assert!(!is_client(config.mac.octets(), 53));
+    }
 }
