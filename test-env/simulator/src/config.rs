@@ -8,6 +8,7 @@ use onemac_core::time::Timing;
 
 use crate::clock::{SimTime, nanos};
 use crate::name::name;
+use crate::relay::RelayMode;
 use crate::rng::SimRng;
 
 /// The class of faults injected in a run.
@@ -77,6 +78,8 @@ pub struct Config {
     pub fault_phase_ms: u64,
     /// Protocol rule to disable, if any.
     pub mutation: Option<Mutation>,
+    /// Set if the cluster uses `link: relay`.
+    pub relay: Option<RelayMode>,
 }
 
 /// Maximum clock drift that the protocol's safety margin covers. The margin allows two clocks to diverge by a sixteenth
@@ -100,7 +103,10 @@ impl Config {
     /// Returns whether a host runs the earlier release, which adds no extensions to its reports and assumes that no
     /// other host does. Every second host runs it in one out of 50 runs.
     pub fn is_earlier_release(&self, host: usize) -> bool {
-        self.kind != RunKind::Admin && self.seed % 50 == 7 && host as u64 % 2 == self.seed / 50 % 2
+        self.kind != RunKind::Admin
+            && self.relay.is_none()
+            && self.seed % 50 == 7
+            && host as u64 % 2 == self.seed / 50 % 2
     }
 
     /// Derives the parameters of a run from a seed. `hosts` and `partition` override the values that the seed would
@@ -180,6 +186,7 @@ impl Config {
             kind,
             fault_phase_ms: rng.between(3, 9) * lease,
             mutation: None,
+            relay: None,
         }
         .with_warmup()
     }

@@ -12,6 +12,7 @@ use onemac_decisions::configs::HashedConfig;
 use crate::config::Config;
 use crate::name::name;
 use crate::rng::SimRng;
+use crate::world::VIPS;
 
 /// The cluster secret, which is also the key used to derive configuration IDs.
 pub const SECRET: [u8; 32] = [7; 32];
@@ -51,7 +52,7 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
         hosts.retain(|host| host.name == stays || !other.chance(left_out));
         hosts[0].weight = hosts[0].weight.max(1);
     }
-    let cluster_config = ClusterConfig {
+    let mut cluster_config = ClusterConfig {
         slices: config.slices,
         partition: match config.partition {
             Partition::Serve => file::Partition::Serve,
@@ -67,6 +68,9 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
         services: config.services.iter().zip(1..).map(|(it, port)| service(config, it, port)).collect(),
         ..PLAIN.clone()
     };
+    if config.relay.is_some() {
+        (cluster_config.link, cluster_config.vips) = (file::Link::Relay, VIPS.into());
+    }
     HashedConfig::new(cluster_config, &SECRET)
 }
 

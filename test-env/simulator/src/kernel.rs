@@ -8,6 +8,7 @@ use onemac_core::service::Service;
 use onemac_core::slice_states::{self, ServiceSlices, SliceStates};
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
+use onemac_decisions::relay::Routes;
 
 use crate::clock::{MS, SimTime};
 use crate::mask::Mask;
@@ -27,6 +28,8 @@ pub enum KernelRequest {
     Renew(Time),
     /// Remove all slice states, because the agent has exited gracefully.
     Clear,
+    /// Replace the routes of relay mode.
+    Routes(Routes),
 }
 
 impl KernelRequest {
@@ -35,7 +38,7 @@ impl KernelRequest {
         match self {
             KernelRequest::Apply(change, ..) => Some(change.lease_until),
             KernelRequest::Renew(until) => Some(Some(*until)),
-            KernelRequest::Clear => None,
+            KernelRequest::Clear | KernelRequest::Routes(_) => None,
         }
     }
 }
@@ -99,6 +102,10 @@ impl InstalledSlices {
 pub struct Kernel {
     /// Slice states that are in effect while the lease is valid.
     pub holds: InstalledSlices,
+    /// The routes of relay mode.
+    pub routes: Routes,
+    /// Number of frames that the router has sent to this host in relay mode.
+    pub client_frames: u64,
     /// Time at which the agent decided on these states.
     pub decided: SimTime,
     /// Lease expiry time, on the host's clock.

@@ -23,6 +23,7 @@ pub mod knowledge;
 pub mod mask;
 pub mod name;
 pub mod network;
+pub mod relay;
 pub mod rng;
 pub mod run;
 pub mod scenarios;

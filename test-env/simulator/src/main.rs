@@ -39,6 +39,9 @@ struct Arguments {
     /// of this kind.
     #[arg(long, conflicts_with = "policy")]
     admin: bool,
+    /// Do the separate series of runs with `link: relay`, in which the router has a neighbour cache.
+    #[arg(long, conflicts_with_all = ["policy", "admin", "without", "threads", "no_shrink"])]
+    relay: bool,
     /// Number of runs to execute in parallel. Defaults to one per CPU.
     #[arg(long)]
     threads: Option<usize>,
@@ -83,6 +86,9 @@ fn main() -> ExitCode {
         threads: threads.unwrap_or(1),
         max_violations: arguments.enough,
     };
+    if arguments.relay {
+        return run_relay_series(&series, arguments.tell);
+    }
     let begun = std::time::Instant::now();
     let shown = progress::show();
     let summary = run_all(&series, |done| {
@@ -127,6 +133,18 @@ fn main() -> ExitCode {
     }
     print(&summary, begun.elapsed().as_secs_f64());
     if summary.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn run_relay_series(series: &Series, tell: bool) -> ExitCode {
+    let violation = |seed| {
+        let (trace, violation) = onemac_sim::relay::run(seed, series.hosts, None, tell);
+        trace.iter().for_each(|line| println!("{line}"));
+        violation.inspect(|violation| println!("seed {seed} {violation}"))
+    };
+    let seeds = series.from..series.from + series.seeds;
+    let count = seeds.filter_map(violation).take(series.max_violations).count();
+    println!("{count} violations");
+    if count == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn print(summary: &Summary, seconds: f64) {

@@ -9,3 +9,8 @@ pub fn name(host: usize) -> String {
 pub fn index(name: &str) -> Option<usize> {
     name.strip_prefix("ns")?.parse().ok()
 }
+
+/// Returns the MAC address of a host in a relay run.
+pub fn mac(host: usize) -> [u8; 6] {
+    [2, 0, 0, 0, 1, host as u8]
+}

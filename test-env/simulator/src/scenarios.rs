@@ -34,6 +34,7 @@ pub fn config(hosts: usize, partition: Partition) -> Config {
         kind: RunKind::AnyFault,
         fault_phase_ms: 8000,
         mutation: None,
+        relay: None,
     }
 }
 

@@ -85,6 +85,7 @@ impl Driver {
 
     fn apply(&mut self, change: Change) {
         self.housekeeping.counts.commit_started(clock::now(), &change);
+        self.relay.prepare_change(&self.context, &self.agent, &self.kernel.netfilter);
         let mac_of = |host: &str| self.agent.peer_mac(host);
         let services = slice_states::services(&self.context.config, &change.slices, &mac_of);
         let elsewhere = self.connections.lists.remote_connections(&change.slices).copied().collect();

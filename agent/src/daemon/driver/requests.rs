@@ -172,7 +172,7 @@ impl Driver {
             probes,
             path,
             xdp,
-            receivers: &self.relay.receivers,
+            receivers: &self.relay.role.receivers,
         }
     }
 }

@@ -13,6 +13,7 @@ use onemac_decisions::configs::{Configs, HashedConfig, History, SavedState};
 use onemac_decisions::frames::Frames;
 use onemac_decisions::message::VERSION;
 use onemac_decisions::operator::OperatorOverrides;
+use onemac_decisions::relay::{OwnVips, RelayRole, Routes};
 use onemac_decisions::resolution::VipHolder;
 
 use super::probes::DeliveryProbes;
@@ -23,7 +24,7 @@ use crate::fault::Incarnation;
 use crate::files::{NO_OP_CHANGE, OLD_SECRET, SECRET};
 use crate::kernel::{InstalledSlices, Kernel, KernelRequest};
 use crate::mask::Mask;
-use crate::name::name;
+use crate::name::{mac, name};
 use crate::network::{Datagram, Impairment, NewestConnection};
 use crate::rng::SimRng;
 
@@ -48,6 +49,10 @@ pub struct Host {
     pub kernel: Kernel,
     /// The running agent, if any.
     pub node: Option<Agent>,
+    /// The agent's state in relay mode.
+    pub(super) relay: Option<RelayRole>,
+    /// The VIPs for which the agent answers in relay mode.
+    pub(super) own_vips: OwnVips,
     /// Sequence number of the current or most recent agent.
     pub agent: u64,
     /// When the agent started. The transport rejects earlier reports as replays.
@@ -216,7 +221,10 @@ impl World {
         h.greatest_incarnation = h.greatest_incarnation.max(incarnation);
         let now = h.clock.read(self.now);
         let c = &self.config;
+        let mac = c.relay.map_or([0; 6], |_| mac(host));
+        (h.relay, h.own_vips) = (c.relay.map(|_| RelayRole::default()), OwnVips::default());
         let start = StartParams {
+            mac,
             incarnation,
             leftover: h.kernel.holds.requested.clone(),
             lease_until: Some(h.kernel.lease_until),
@@ -243,7 +251,7 @@ impl World {
         h.uses_old_secret = h.has_old_secret;
         h.unauthenticated_from.clear();
         let secret = if h.uses_old_secret { OLD_SECRET } else { SECRET };
-        let frames = Frames::new(&configs.active().cluster, &[secret], [0; 6]);
+        let frames = Frames::new(&configs.active().cluster, &[secret], mac);
         let mut agent = Agent::new(now, node, configs, frames, run);
         agent.exchange.set_dedicated_network(c.own_network);
         agent.exchange.set_version(h.version);
@@ -291,6 +299,7 @@ impl World {
         let h = &mut self.hosts[host];
         h.kernel.queue.clear();
         (h.kernel.holds, h.kernel.lease_until) = (InstalledSlices::default(), Time(0));
+        h.kernel.routes = Routes::default();
         (h.run_files, h.checkpoint, h.knows_neighbour) = (RunFiles::default(), None, false);
         self.drop_connections_if_expired(host);
     }
@@ -377,7 +386,9 @@ impl World {
             h.kernel.queue.iter().rev().filter(|(by, _)| *by == agent).find_map(|(_, work)| work.lease());
         match work {
             KernelRequest::Renew(_) if newer.is_some() => {}
+            KernelRequest::Routes(routes) => h.kernel.routes = routes,
             KernelRequest::Clear => {
+                h.kernel.routes = Routes::default();
                 (h.kernel.holds, h.kernel.lease_until) = (InstalledSlices::default(), Time(0));
             }
             KernelRequest::Renew(until) => {

@@ -9,6 +9,7 @@ mod lists;
 mod messages;
 mod observer;
 mod probes;
+mod relay;
 mod router;
 
 use std::cell::RefCell;
@@ -30,6 +31,7 @@ pub use self::host::Host;
 use self::lists::ScanResult;
 pub use self::observer::{Observer, Severity, ToleratedOverlaps, Violation, WorldChange};
 pub use self::probes::max_hold_down;
+pub use self::relay::{ENTRY_LIFETIME, NeighbourCache, VIPS};
 use self::router::RouterState;
 use crate::clock::{MS, SimTime, nanos};
 use crate::config::{Config, RunKind};
@@ -62,6 +64,8 @@ enum Event {
     Probes,
     /// The router's reply to a probe arrives.
     Reply { host: usize, agent: u64 },
+    /// A host's ARP frame for the VIP with this index reaches the router.
+    Arp { host: usize, vip: usize, is_gratuitous: bool },
     /// An agent's timer fires.
     Wake { host: usize, agent: u64 },
     /// An agent resumes after a pause.
@@ -141,6 +145,8 @@ pub struct World {
     pub foreign_owners: u32,
     /// The machine that hosts probe.
     pub router: RouterState,
+    /// The router's neighbour cache, which only matters in relay mode.
+    pub neighbours: NeighbourCache,
     /// Whether a test feeds the agents messages of machines that this world does not model. Liveness cannot be checked then.
     pub has_unmodelled_machines: bool,
     /// Current real time in the simulation.
@@ -215,6 +221,7 @@ impl World {
             foreign_owners: 0,
             has_unmodelled_machines: false,
             router: RouterState::default(),
+            neighbours: NeighbourCache::default(),
             cluster,
             now: 0,
             hosts,
@@ -304,6 +311,7 @@ impl World {
                 self.step_foreign_machines();
             }
             Event::Reply { host, agent } => self.reply(host, agent),
+            Event::Arp { host, vip, is_gratuitous } => return self.receive_arp(host, vip, is_gratuitous),
             Event::Wake { host, agent } => self.wake(host, agent),
             Event::Resume { host } => self.resume(host),
             Event::RetryCheckpoint { host, agent } => self.retry_checkpoint(host, agent),
@@ -366,6 +374,7 @@ impl World {
                 node.handle(at, Input::Sent { at });
             }
         }
+        self.tick_relay(host);
         self.set_alarm(host);
     }
 
@@ -414,6 +423,7 @@ impl World {
                     let lines = change.slices.iter().map(|(service, held)| describe_slices(service, held));
                     format!("{} asks its kernel for {}", name(host), lines.collect::<String>())
                 });
+                self.prepare_relay_change(host);
                 let elsewhere = self.remote_connections(host, &change.slices);
                 self.queue_kernel_request(host, KernelRequest::Apply(change, elsewhere, self.now));
             }
@@ -439,6 +449,8 @@ impl World {
                 self.observer.on_decision(host, &event, self.now);
                 self.log(|| format!("{} {event:?}", name(host)));
             }
+            // In relay mode, the agent may keep running after it has left.
+            Action::Stop if self.config.relay.is_some() => self.observer.on_agent_exit(host),
             Action::Stop => self.stop_agent(host),
         }
     }

@@ -38,7 +38,7 @@ impl World {
         self.config.frames_every_ms > 0 && (self.router.down == 0 || self.config.router == Router::None)
     }
 
-    /// Delivers a client frame to every reachable host.
+    /// Delivers a client frame to every reachable host, or in relay mode to the hosts in the neighbour cache.
     pub(super) fn client(&mut self) {
         self.schedule(self.now + self.config.frames_every_ms * MS, Event::Client);
         if !self.has_clients() {
@@ -49,7 +49,10 @@ impl World {
             Router::None => Traffic::Local(if is_probed { MAC } else { OTHER_MAC }),
             Router::Plain | Router::RateLimited => Traffic::Routed,
         };
-        for host in 0..self.hosts.len() {
+        let recipients = self.config.relay.map(|_| self.route_client_frames());
+        for host in
+            (0..self.hosts.len()).filter(|host| recipients.as_ref().is_none_or(|it| it.contains(host)))
+        {
             let h = &mut self.hosts[host];
             if !h.receives_client_traffic() || self.rng.chance(h.port.0.loss) {
                 continue;

@@ -1,0 +1,159 @@
+//! The series of runs with `link: relay`. Each run does one thing to one host of a converged cluster and then undoes it,
+//! while the router sends each VIP's packets to the host in its neighbour cache.
+
+mod check;
+mod trace;
+
+use onemac_core::node::Partition;
+
+use self::check::RelayChecker;
+use crate::check::Checks;
+use crate::clock::{MS, SimTime};
+use crate::config::Config;
+use crate::convergence::{describe_divergence, is_converged};
+use crate::fault::{AdminCommand, Fault, Incarnation};
+use crate::rng::SimRng;
+use crate::scenarios;
+use crate::world::{ENTRY_LIFETIME, Severity, Violation, World, max_hold_down};
+
+/// The longest pause between two announcements, with a margin for a slow clock and a late timer.
+const ANNOUNCEMENT_GAP: SimTime = 4400 * MS;
+/// How long a router may ignore announcements after a failure and still receive the last one.
+const LAST_ANNOUNCEMENT: SimTime = 8000 * MS;
+
+/// The settings of a relay run.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RelayMode {
+    /// A part of relay mode to disable, if any.
+    pub mutation: Option<Mutation>,
+}
+
+/// A way to break relay mode, to verify that the checks notice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mutation {
+    /// No gratuitous ARP is sent.
+    NoAnnouncements,
+    /// An agent exits as soon as it has left.
+    NoLingering,
+    /// An agent keeps answering after its lease has expired.
+    NoLeaseCheck,
+    /// A kernel does not recognise the frames that another host has relayed.
+    RelayTwice,
+    /// A joining host installs its routes only after it has accepted incoming slices.
+    LateRoutes,
+    /// The copies of a SYN for previous owners look like the original.
+    UntaggedCopies,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scenario {
+    Drain,
+    Stop,
+    Restart,
+    PowerCut,
+    Crash,
+    Pause,
+}
+
+/// Executes the run for a seed. Returns the trace, which is empty unless `tell` is set, and the first violation.
+pub fn run(
+    seed: u64,
+    hosts: Option<usize>,
+    mutation: Option<Mutation>,
+    tell: bool,
+) -> (Vec<String>, Option<Violation>) {
+    use Scenario::{Crash, Drain, Pause, PowerCut, Restart, Stop};
+    let mut rng = SimRng::new(seed, 20);
+    let hosts = hosts.unwrap_or(rng.pick(&[2, 4]));
+    let config = Config {
+        seed,
+        relay: Some(RelayMode { mutation }),
+        drift_ppm: rng.pick(&[0, 500]),
+        reads_together: rng.chance(800),
+        ..scenarios::config(hosts, Partition::Serve)
+    };
+    let mut run = Run {
+        world: World::new(config.clone(), &[], Checks::new(&config, &[])),
+        checker: RelayChecker::default(),
+    };
+    run.world.trace = tell.then(Vec::new);
+    let scenario = rng.pick(&[Drain, Stop, Stop, Restart, PowerCut, PowerCut, PowerCut, Crash, Pause]);
+    let violation = run.execute(scenario, &mut rng).err();
+    let describe =
+        |it: Violation| Violation { text: format!("{scenario:?}, {hosts} hosts: {}", it.text), ..it };
+    (run.world.trace.unwrap_or_default(), violation.map(describe))
+}
+
+struct Run {
+    world: World,
+    checker: RelayChecker,
+}
+
+impl Run {
+    fn execute(&mut self, scenario: Scenario, rng: &mut SimRng) -> Result<(), Violation> {
+        self.checker.excused_until = SimTime::MAX;
+        self.settle(|_| true)?;
+        self.advance(rng.between(2000, 10_000) * MS, |_, _| false)?;
+        let receivers = [0, 1].map(|vip| self.world.answering_hosts(vip));
+        let any = rng.below(self.world.hosts.len() as u64) as usize;
+        let host = receivers[0].first().copied().filter(|_| rng.chance(700)).unwrap_or(any);
+        let ignored = rng.pick(&[0, 0, 0, 1500, 3000, 7000, 60_000]) * MS;
+        self.world.neighbours.ignores_until = self.world.now + ignored;
+        self.checker.excused_until = self.world.now
+            + match ignored {
+                0 => 0,
+                _ if ignored < LAST_ANNOUNCEMENT => ignored + ANNOUNCEMENT_GAP,
+                _ => ENTRY_LIFETIME + 200 * MS,
+            };
+        self.checker.is_planned = matches!(scenario, Scenario::Drain | Scenario::Stop | Scenario::Restart);
+        match scenario {
+            Scenario::Restart => {
+                self.checker.receivers = Some(receivers);
+                self.world.inject_fault(Fault::Restart { host });
+            }
+            Scenario::Pause => {
+                self.world.inject_fault(Fault::Pause { host, ms: 2000, kernel_continues: true })
+            }
+            Scenario::Drain => {
+                self.world.inject_fault(Fault::Command { host, command: AdminCommand::Drain });
+                self.advance(3000 * MS, |_, _| false)?;
+                self.world.inject_fault(Fault::Command { host, command: AdminCommand::Resume });
+            }
+            Scenario::Stop => self.remove_and_start(host, Fault::Leave { host })?,
+            Scenario::PowerCut => self.remove_and_start(host, Fault::PowerCut { host })?,
+            Scenario::Crash => self.remove_and_start(host, Fault::Kill { host })?,
+        }
+        self.advance(3000 * MS, |_, _| false)?;
+        self.settle(|world| (0..2).all(|vip| world.answering_hosts(vip).len() == 1))
+    }
+
+    fn remove_and_start(&mut self, host: usize, fault: Fault) -> Result<(), Violation> {
+        self.world.inject_fault(fault);
+        self.settle(|world| world.hosts[host].node.is_none())?;
+        self.advance(500 * MS, |_, _| false)?;
+        self.checker.is_planned = true;
+        self.world.inject_fault(Fault::Start { host, incarnation: Incarnation::Later });
+        Ok(())
+    }
+
+    /// Runs until the cluster has converged, every client is served and `is_done` holds.
+    fn settle(&mut self, is_done: impl Fn(&World) -> bool) -> Result<(), Violation> {
+        if self.advance(max_hold_down(), |world, serves_all| {
+            serves_all && is_done(world) && is_converged(world)
+        })? {
+            return Ok(());
+        }
+        let (at, text) = (self.world.now, describe_divergence(&self.world));
+        Err(Violation { at, severity: Severity::PermanentOutage, property: "the cluster settles", text })
+    }
+
+    /// Runs for `time` or until `is_done`, which is also told whether every client is served.
+    fn advance(&mut self, time: SimTime, is_done: impl Fn(&World, bool) -> bool) -> Result<bool, Violation> {
+        let (Run { world, checker }, mut result) = (self, Ok(()));
+        let ended = world.run(world.now + time, |world| {
+            result = checker.check(world);
+            result.is_err() || is_done(world, checker.serves_all)
+        })?;
+        result.map(|()| ended)
+    }
+}
