@@ -116,3 +116,20 @@ fn failed_check_moves_clients_with_two_hosts() -> Result<()> {
 fn failed_check_moves_clients_with_four_hosts() -> Result<()> {
     failed_check(4)
 }
+
+/// With two hosts, only the client frames at the receiver show that the other host is the one that probes do not reach.
+#[test]
+#[ignore = "needs root"]
+fn unreachable_host_of_a_pair_releases_its_slices() -> Result<()> {
+    let lab = Lab::start(&plan(2))?;
+    lab.wait_served("before", &["h1", "h2"])?;
+    let _watch = prober(&lab).watch(EVERY)?;
+    // h1 receives the IPv4 traffic.
+    let filter = format!(
+        "table netdev filter {{ chain out {{ type filter hook egress device {} priority 0; ip daddr {} drop; }}; }}",
+        lab.host(2).port(),
+        addr::VIP4
+    );
+    lab.switch().netns().run("nft", &[&filter])?;
+    lab.wait_served("while no IPv4 packet for the VIP reaches h2", &["h1"]).map(drop)
+}
