@@ -101,7 +101,7 @@ impl Members {
         vips.into_iter().enumerate().filter_map(receiver).collect()
     }
 
-    /// Returns the routes of a service's slices. `table` decides between two hosts that both report a claim.
+    /// Returns the routes of a service's slices. `table` decides if two hosts report a claim, or none does.
     pub fn routes(&self, service: &str, table: Option<&Table>) -> BTreeMap<u32, Route> {
         let mut routes: BTreeMap<u32, Route> = BTreeMap::new();
         let of = |claims: &Claims| claims.get(service).cloned().unwrap_or_else(SliceSet::new);
@@ -122,6 +122,12 @@ impl Members {
                 if claimed.insert(slice) || table.and_then(|table| table.owner(slice)) == Some(name) {
                     routes.entry(slice).or_default().owner = Some(mac);
                 }
+            }
+        }
+        // The successor of a failed host accepts its slices up to a heartbeat before it reports them.
+        for (name, mac, _) in peers() {
+            for slice in table.into_iter().flat_map(|table| table.slices_of(name)) {
+                routes.entry(slice).or_default().owner.get_or_insert(mac);
             }
         }
         routes

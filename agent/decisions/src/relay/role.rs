@@ -50,6 +50,8 @@ pub struct RelayRole {
     is_routed: bool,
     /// Whether this agent has had time to hear the other hosts. Until then, it seems to be the receiver of every VIP.
     knows_peers: bool,
+    /// Whether the hosts agreed on a view at the last tick.
+    was_agreed: bool,
     /// The hosts in the latest routes.
     routed_hosts: Vec<[u8; 6]>,
     /// The active configuration, and when it became active.
@@ -79,6 +81,9 @@ impl RelayRole {
             (self.receivers, self.members, self.is_routed) = (members.receivers(config), members, false);
             self.announcer.restart(now);
         }
+        // The ownership tables change when the hosts agree.
+        self.is_routed &= self.was_agreed || !agent.agreed();
+        self.was_agreed = agent.agreed();
         if agent.state() == HostState::Left && self.receivers.values().any(|host| host != me) {
             let until = now + config.timing.drain_timeout;
             self.linger.get_or_insert(Linger { until, last_packet: now, packets: None });
