@@ -3,6 +3,9 @@
 
 mod misdirected;
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
 use onemac_config::Link;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
@@ -20,6 +23,8 @@ use crate::observe::conditions::{KernelFault, Slot};
 #[derive(Default)]
 pub struct Relay {
     pub role: RelayRole,
+    /// The receivers that were last written to the log.
+    logged: BTreeMap<IpAddr, String>,
     responder: Option<Responder>,
     /// The pending request for the number of packets to relay.
     reading: Option<oneshot::Receiver<Option<u64>>>,
@@ -34,6 +39,7 @@ impl Relay {
             return self.misdirected.tick(&context.config, agent, path, &kernel.netfilter);
         }
         if let Some(routes) = self.role.tick(now, agent) {
+            self.log_receivers();
             kernel.netfilter.set_routes(kernel_routes(routes));
         }
         self.answer(now, context, agent, path);
@@ -54,6 +60,14 @@ impl Relay {
     /// Returns whether this host has left the cluster but should keep relaying.
     pub fn is_lingering(&self, now: Time) -> bool {
         self.role.is_lingering(now)
+    }
+
+    fn log_receivers(&mut self) {
+        for (vip, host) in self.role.receivers.iter().filter(|(vip, host)| self.logged.get(vip) != Some(host))
+        {
+            tracing::info!("{host} now receives the traffic for {vip}");
+        }
+        self.logged.clone_from(&self.role.receivers);
     }
 
     fn answer(&mut self, now: Time, context: &Context, agent: &Agent, path: &PathState) {

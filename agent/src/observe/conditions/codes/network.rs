@@ -26,8 +26,8 @@ codes! {
          there. If other hosts do receive them, they take over its clients. If no host does, clients may not reach \
          the VIP at all."
         "Make sure that the switch floods traffic for the cluster MAC to every host's port and has not learned that \
-         address on one port. Check storm control, VLANs, reverse path filtering, and that the firewall allows the \
-         gossip port on the VIPs.";
+         address on one port. If the network cannot flood, use `link: relay`. Also check storm control, VLANs, \
+         reverse path filtering, and that the firewall allows the gossip port on the VIPs.";
 
     GATEWAY_UNREACHABLE "gateway-unreachable" ["router"]
         "A router does not respond"
