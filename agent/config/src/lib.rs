@@ -66,6 +66,25 @@ pub use problem::{Problem, Problems};
 ///
 /// Returns [`Problems`] with all errors in file order. If the text is not valid YAML, only the syntax error is
 /// reported, because the rest cannot be trusted.
+///
+/// # Examples
+///
+/// ```
+/// let text = r#"
+/// cluster: pair
+/// secret_file: secret.key
+/// vips: [198.51.100.80]
+/// hosts:
+///   - { name: web1, gossip: "198.51.100.81:7953", interface: eth0 }
+///   - { name: web2, gossip: "198.51.100.82:7953", interface: eth0 }
+/// "#;
+/// let config = onemac_config::parse("cluster.yaml", text)?;
+/// assert_eq!(config.hosts.len(), 2);
+///
+/// let problems = onemac_config::parse("cluster.yaml", &text.replace("vips", "vip")).unwrap_err();
+/// assert!(problems.to_string().contains("cluster.yaml:4"));
+/// # Ok::<(), onemac_config::Problems>(())
+/// ```
 pub fn parse(file_name: &str, text: &str) -> Result<ClusterConfig, Problems> {
     let mut sink = problem::Sink::default();
     let config = tree::build(text, &mut sink).and_then(|root| read::config(&root, &mut sink));
