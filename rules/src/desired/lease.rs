@@ -18,8 +18,8 @@ const QUANTA: u128 = 16;
 /// How long the set has room to keep expired quanta. They count towards its size until the kernel garbage-collects
 /// them, which happens once a second unless it is delayed.
 const GC_ALLOWANCE: Duration = Duration::from_secs(8);
-/// Maximum time by which an element can expire early, due to rounding and kernel clock ticks of up to 10 ms.
-const MAX_EARLY_EXPIRY: Duration = Duration::from_millis(21);
+/// The longest kernel clock tick, at HZ=100.
+pub(crate) const MAX_TICK: Duration = Duration::from_millis(10);
 
 /// Time-limited permission to accept traffic. It ends when the first of its two limits is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,16 +29,6 @@ pub struct Lease {
     /// The same end as a wall-clock time, in nanoseconds since the Unix epoch. This keeps a renewal that reaches the
     /// kernel late from extending the lease.
     pub deadline_unix_ns: u64,
-}
-
-impl Lease {
-    /// Returns how long before its deadline the lease may end, given the maximum lease duration `longest`. An accepted
-    /// renewal is guaranteed to last until that point.
-    pub fn early_expiry(self, longest: Duration) -> Duration {
-        let quantum = Quantum::for_lease(longest);
-        let end = quantum.start(quantum.range(self).end);
-        Duration::from_nanos(self.deadline_unix_ns.saturating_sub(end))
-    }
 }
 
 /// A random secret, known only to this host, that authenticates lease renewals.
@@ -83,16 +73,30 @@ impl Quantum {
         u64::MAX << self.bits
     }
 
-    /// Returns the range of quantum numbers that a lease covers, from the one in which it was granted to the last one
-    /// whose element is certain to outlive it. Later renewals do not extend an element, so if it expired a tick too
-    /// early, no packets would be accepted until the next quantum.
+    /// Returns the range of quantum numbers that a lease covers if its elements are added by a transaction, in which
+    /// they get the lease's own timeout.
     pub(crate) fn range(self, lease: Lease) -> Range<u64> {
-        // The timeout was rounded down.
-        let given = lease
-            .deadline_unix_ns
-            .saturating_sub((lease.timeout + Duration::from_millis(1)).as_nanos() as u64);
-        (given >> self.bits)
-            ..(lease.deadline_unix_ns.saturating_sub(MAX_EARLY_EXPIRY.as_nanos() as u64) >> self.bits)
+        self.range_for_timeout(lease, lease.timeout, MAX_TICK)
+    }
+
+    /// Returns the range of quantum numbers that a lease covers if its elements have this `timeout`, on a kernel whose
+    /// clock has this `tick`.
+    ///
+    /// The range starts with the quantum in which the lease was granted. It ends with the last quantum that is within
+    /// the lease and whose element is certain to outlive it. Later renewals do not extend an element, so if it expired
+    /// a tick too early, no packets would be accepted until the next quantum.
+    pub(crate) fn range_for_timeout(self, lease: Lease, timeout: Duration, tick: Duration) -> Range<u64> {
+        let nanos = |time: Duration| time.as_nanos() as u64;
+        // The lease's timeout was rounded down to whole milliseconds.
+        let given = lease.deadline_unix_ns.saturating_sub(nanos(lease.timeout + Duration::from_millis(1)));
+        // The kernel rounds the timeout down to whole ticks, and counts it from the start of the current tick.
+        let earliest_expiry = (given + nanos(timeout)).saturating_sub(nanos(tick * 2));
+        (given >> self.bits)..(earliest_expiry.min(lease.deadline_unix_ns) >> self.bits)
+    }
+
+    /// Returns how long before its deadline a lease ends if it covers these quanta.
+    pub(crate) fn early_expiry(self, lease: Lease, quanta: &Range<u64>) -> Duration {
+        Duration::from_nanos(lease.deadline_unix_ns.saturating_sub(self.start(quanta.end)))
     }
 
     /// Returns the capacity of the lease set.
@@ -208,9 +212,27 @@ mod tests {
         for longest in [250, 800, 3_000].map(Duration::from_millis) {
             for end in (0..100).map(|n| (1 << 50) + n * 7_777_777) {
                 let lease = Lease { timeout: longest, deadline_unix_ns: end };
-                let early = lease.early_expiry(longest);
-                assert!(early < longest / 16 + MAX_EARLY_EXPIRY, "{early:?} of {longest:?}");
+                let quantum = Quantum::for_lease(longest);
+                let early = quantum.early_expiry(lease, &quantum.range(lease));
+                assert!(early < longest / 16 + Duration::from_millis(21), "{early:?} of {longest:?}");
                 assert!(early > expires_early, "{early:?} of {longest:?}");
+            }
+        }
+    }
+
+    /// A host keeps waiting for a failed peer for half a lease after the peer's last heartbeat, which acknowledged a
+    /// report that was up to one heartbeat old. The kernel's lease must not end before that.
+    #[test]
+    fn shortest_lease_outlasts_the_wait_for_a_failed_peer() {
+        let (heartbeat, longest) = (Duration::from_millis(10), Duration::from_millis(50));
+        let quantum = Quantum::for_lease(longest);
+        for tick in [1, 4, 10].map(Duration::from_millis) {
+            for heard in (0..100).map(|n| (1 << 50) + n * 7_777_777) {
+                let lease = Lease { timeout: longest - heartbeat, deadline_unix_ns: heard + 40 * MS };
+                let end = quantum.start(quantum.range_for_timeout(lease, longest, tick).end);
+                assert!(end > heard + 25 * MS, "{} ns with ticks of {tick:?}", end - heard);
+                assert!(end <= lease.deadline_unix_ns);
+                assert!(Duration::from_nanos(end - heard) <= longest - tick * 2);
             }
         }
     }

@@ -6,13 +6,16 @@
 use std::{
     collections::BTreeMap,
     net::IpAddr,
+    ops::Range,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
+
+use nix::time::{ClockId, clock_getres};
 
 use crate::{
     desired::{
         DesiredState, LEASE, Lease, Token,
-        lease::{Quantum, edit, frame},
+        lease::{MAX_TICK, Quantum, edit, frame},
     },
     model::{Family, MacAddr},
     netlink::{
@@ -61,6 +64,25 @@ impl From<&DesiredState> for Renewal {
     }
 }
 
+impl Renewal {
+    /// Returns how long before its deadline `lease` may end after it has been renewed in this way.
+    pub fn early_expiry(&self, lease: Lease, renewed: Renewed) -> Duration {
+        let quantum = Quantum::for_lease(self.longest_lease);
+        let quanta = match renewed {
+            Renewed::ByPackets => self.quanta_by_packets(lease),
+            Renewed::ByCommit => quantum.range(lease),
+        };
+        quantum.early_expiry(lease, &quanta)
+    }
+
+    /// Returns the quanta that frames add for `lease`. Their elements get the set's default timeout.
+    fn quanta_by_packets(&self, lease: Lease) -> Range<u64> {
+        // The coarse clock advances once per tick.
+        let tick = clock_getres(ClockId::CLOCK_MONOTONIC_COARSE).map_or(MAX_TICK, Duration::from);
+        Quantum::for_lease(self.longest_lease).range_for_timeout(lease, self.longest_lease, tick)
+    }
+}
+
 impl Netfilter {
     /// Makes the kernel accept traffic until the lease ends and no longer, and verifies this. A lease of `None` ends
     /// the current lease immediately.
@@ -94,7 +116,7 @@ impl Netfilter {
     /// that no earlier elements exist.
     fn renew_by_packets(&mut self, to: &Renewal, lease: Lease) -> Result<bool, Error> {
         let quantum = Quantum::for_lease(to.longest_lease);
-        let all = quantum.range(lease);
+        let all = to.quanta_by_packets(lease);
         let stood = std::mem::take(&mut self.frames.known_present);
         let new = all.clone().filter(|n| !stood.contains(n));
         let frames = new.map(|number| frame(to.token, quantum.start(number)));
@@ -109,8 +131,7 @@ impl Netfilter {
         {
             return Err(Error::LeaseRemoved);
         }
-        let stands =
-            sent && found.is_some_and(|found| is_lease_in_effect(quantum, lease, &found, now_unix()));
+        let stands = sent && found.is_some_and(|found| is_lease_in_effect(quantum, &all, &found, now_unix()));
         if stands {
             self.frames.known_present = all;
         }
@@ -147,9 +168,8 @@ fn now_unix() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Whether the kernel will accept traffic until the end of the lease, and no longer.
-fn is_lease_in_effect(quantum: Quantum, lease: Lease, found: &Found, now: Duration) -> bool {
-    let all = quantum.range(lease);
+/// Whether the kernel will accept traffic during `all` quanta, and no longer.
+fn is_lease_in_effect(quantum: Quantum, all: &Range<u64>, found: &Found, now: Duration) -> bool {
     // If the wall clock has been set back, elements would expire too early.
     let long_enough = |number: u64, left_ms: u64| {
         now + Duration::from_millis(left_ms + 1) >= Duration::from_nanos(quantum.start(number + 1))

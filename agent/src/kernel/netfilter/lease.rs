@@ -186,10 +186,10 @@ impl LeaseThread {
             return Ok(());
         };
         self.may_have_lease = true;
-        let longest = renewal.longest_lease;
         match self.rules.extend(Renewal { lease: Some(lease), ..renewal.clone() }) {
             Ok(renewed) => {
-                self.shared.renewed.store((until - lease.early_expiry(longest)).0, Ordering::Release);
+                let early = renewal.early_expiry(lease, renewed);
+                self.shared.renewed.store((until - early).0, Ordering::Release);
                 self.warn_if_using_transactions(renewed, &renewal.interface);
                 if let Some(vip) = renewal.keepalive_vip {
                     // Without this packet, local clients are sent to other hosts.
