@@ -49,7 +49,8 @@ pub enum Output {
     /// Edit the config file, pass its contents to the agent ([`Agent::reload`]), and reply to the command.
     Edit(Requester, Edit),
     /// A new config has taken effect and must be applied. The value lists the services from which its services take
-    /// over traffic, or is `None` if only host-local keys changed.
+    /// over traffic, or is `None` if only host-local keys changed. Unless it is `None`, pass
+    /// [`Input::ConfigInstalled`] to the agent once the kernel has the new config.
     ConfigApplied(Option<Sources>),
     /// [`Configs::peers`] or the saved config state has changed.
     SavedStateChanged,

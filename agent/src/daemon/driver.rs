@@ -1,5 +1,6 @@
 //! The event loop. It waits for events, feeds them to the agent, and executes the agent's decisions.
 
+mod activation;
 mod config;
 mod inputs;
 mod outputs;
@@ -18,6 +19,8 @@ use onemac_decisions::agent::Agent;
 use onemac_decisions::exchange::Via;
 use tokio::sync::mpsc;
 
+pub use self::activation::Activation;
+use self::activation::Ordered;
 use self::inputs::Notice;
 pub use self::inputs::{Inputs, NoticeSources};
 pub use self::requests::Requests;
@@ -68,6 +71,7 @@ pub struct Driver {
     pub connections: Connections,
     pub files: RunFiles,
     pub requests: Requests,
+    pub activation: Activation,
     pub relay: Relay,
     pub housekeeping: Housekeeping,
 }
@@ -95,16 +99,20 @@ impl Driver {
 
     async fn run(&mut self, mut inputs: Inputs) -> Result<()> {
         let (mut datagrams, mut ends) = (Vec::new(), TerminationTracker::default());
-        self.process_outputs().await;
+        self.process_outputs();
         while !self.should_exit() {
             self.transports.update_interface(clock::now(), &self.path);
+            // Sources that belong to the previous configuration are not read while a new one is being installed.
+            let is_installed = !self.activation.is_installing();
+            let probes_due = self.probes.due(&self.context, &self.agent);
+            let due = probes_due.into_iter().fold(self.transports.due(clock::now(), &self.agent), Time::min);
             tokio::select! {
-                () = inputs.alarm.wait(self.transports.due(clock::now(), &self.agent)) => {
+                () = inputs.alarm.wait(due) => {
                     // Read pending messages first, so that the next heartbeat acknowledges them.
                     let heard = self.receive_frames();
                     match clock::now() >= self.agent.next_deadline() {
                         true => self.handle(Input::Tick),
-                        false if heard => {}
+                        false if heard || probes_due == Some(due) => {}
                         false => continue,
                     }
                 }
@@ -112,28 +120,28 @@ impl Driver {
                     continue;
                 },
                 1.. = inputs.incoming.recv_many(&mut datagrams, MAX_DATAGRAM_BATCH) => self.receive(datagrams.drain(..), &inputs.gossip_in),
-                Some(notice) = inputs.notices.next() => if self.handle_notice(notice, &mut ends).await?.is_break() {
+                Some(notice) = inputs.notices.next() => if self.handle_notice(notice, &mut ends)?.is_break() {
                     return Ok(());
                 },
-                outcome = self.checks.next_outcome() => {
+                () = self.activation.wait() => self.finish_installation().await,
+                outcome = self.checks.next_outcome(), if is_installed => {
                     let (outcome, now) = (outcome?, self.now());
                     self.housekeeping.counts.record_check(&outcome);
                     self.agent.record_check(now, outcome.at, outcome.service, outcome.result);
                 }
-                up = self.links.changed() => {
+                up = self.links.changed(), if is_installed => {
                     let (up, now) = (up?, self.now());
                     self.agent.set_links(now, up);
                 }
-                () = until(self.probes.due(&self.context, &self.agent)) => {}
                 () = until(self.real_servers.due()) => self.sync_next_host(),
-                news = self.real_servers.next_update() => {
+                news = self.real_servers.next_update(), if is_installed => {
                     let now = self.now();
                     for (service, ill) in self.real_servers.handle_update(news, self.context.warnings.events())? {
                         self.agent.set_forwarding_failure(now, service, ill);
                     }
                     self.notify_directors();
                 }
-                () = until(self.connections.scanner.due()) => self.connections.scan(&self.context, &self.agent),
+                () = until(self.connections.scanner.due()), if is_installed => self.connections.scan(&self.context, &self.agent),
                 scanned = self.connections.scanner.result(&self.agent) => if let Some(scanned) = scanned {
                     let (scan, lists) = self.connections.handle_scan(&self.agent, scanned);
                     lists.iter().for_each(|(host, list)| self.transports.send(host, list));
@@ -149,11 +157,7 @@ impl Driver {
     }
 
     /// Handles a notice. Returns `Break` if the agent must exit immediately.
-    async fn handle_notice(
-        &mut self,
-        notice: Notice,
-        ends: &mut TerminationTracker,
-    ) -> Result<ControlFlow<()>> {
+    fn handle_notice(&mut self, notice: Notice, ends: &mut TerminationTracker) -> Result<ControlFlow<()>> {
         match notice {
             Notice::GossipBody(body) => {
                 let now = self.now();
@@ -168,7 +172,7 @@ impl Driver {
                 self.handle(Input::Committed { change, ok });
             }
             Notice::Path(path) => self.handle_path_change(path),
-            Notice::Request(question) => self.handle_request(question).await,
+            Notice::Request(request) => self.run_in_order(Ordered::Request(request)),
             Notice::Hangup => self.reload_and_log(),
             Notice::Terminate => match ends
                 .record(clock::now(), matches!(self.agent.state(), HostState::Leaving | HostState::Left))

@@ -44,7 +44,7 @@ use tokio::sync::mpsc;
 use self::checks::Checks;
 use self::connection_lists::Connections;
 use self::context::Context;
-use self::driver::{Driver, ExitState, Inputs, NoticeSources, Requests};
+use self::driver::{Activation, Driver, ExitState, Inputs, NoticeSources, Requests};
 use self::housekeeping::Housekeeping;
 use self::link_watch::LinkWatch;
 use self::probes::Probes;
@@ -285,6 +285,7 @@ async fn serve(
         connections: Connections::new()?,
         files,
         requests: Requests::default(),
+        activation: Activation::default(),
         housekeeping: Housekeeping::new(clock::now(), &context, continued)?,
         relay: relay::Relay::default(),
         context,

@@ -33,14 +33,28 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Applies any change among the hosts. Never blocks.
-    pub fn tick(&mut self, now: Time, context: &Context, agent: &Agent, path: &PathState, kernel: &Kernel) {
+    /// Applies any change among the hosts to the kernel's routes. Never blocks.
+    pub fn update_routes(
+        &mut self,
+        now: Time,
+        context: &Context,
+        agent: &Agent,
+        path: &PathState,
+        kernel: &Kernel,
+    ) {
         if context.config.link != Link::Relay {
             return self.misdirected.tick(&context.config, agent, path, &kernel.netfilter);
         }
         if let Some(routes) = self.role.tick(now, agent) {
             self.log_receivers();
             kernel.netfilter.set_routes(kernel_routes(routes));
+        }
+    }
+
+    /// Keeps answering for this host's VIPs, and watches the relayed traffic after the host has left. Never blocks.
+    pub fn tick(&mut self, now: Time, context: &Context, agent: &Agent, path: &PathState, kernel: &Kernel) {
+        if context.config.link != Link::Relay {
+            return;
         }
         self.answer(now, context, agent, path);
         if self.role.has_left() {

@@ -259,7 +259,7 @@ impl Kernel {
         let based = path.based.take();
         let gateway = reconcile_gateway(&self.links, &mut wanted).await?;
         path.wanted = wanted.clone();
-        // The event loop waits for this, so install the rules a second time only if addresses are being removed.
+        // The rules must cover an address until it has been removed, which then takes a second update.
         let gone: Vec<IpAddr> = before.iter().copied().filter(|vip| !wanted.vips.contains(vip)).collect();
         let mut both = wanted.clone();
         both.vips.extend(&gone);

@@ -164,17 +164,9 @@ impl Netfilter {
         Ok((Netfilter { requests, lease, state_changed, renewed, foreign }, leftover, commits))
     }
 
-    /// Sets the kernel's slice states to exactly these, valid until `lease_until`. For slices that this host holds as a
-    /// successor, packets from the clients in `elsewhere` are silently dropped. The result is reported as
-    /// [`Committed`].
-    pub fn change(
-        &self,
-        change: u64,
-        services: Vec<Service>,
-        elsewhere: BTreeSet<(IpAddr, u16)>,
-        lease_until: Option<Time>,
-    ) {
-        self.lease.set_deadline(lease_until);
+    /// Sets the kernel's slice states to exactly these. For slices that this host holds as a successor, packets from
+    /// the clients in `elsewhere` are silently dropped. The result is reported as [`Committed`].
+    pub fn change(&self, change: u64, services: Vec<Service>, elsewhere: BTreeSet<(IpAddr, u16)>) {
         let _ = self.requests.send(Request::Change { change, services, elsewhere });
     }
 
@@ -258,9 +250,10 @@ impl Netfilter {
         let _ = self.call(|done| Request::Finish { done }).await;
     }
 
-    /// Extends the kernel's lease to `lease_until`. The result is available from [`Netfilter::renewed`].
-    pub fn renew(&self, lease_until: Time) {
-        self.lease.set_deadline(Some(lease_until));
+    /// Sets the end of the kernel's lease, or revokes the lease if `until` is `None`. The result is available from
+    /// [`Netfilter::renewed`].
+    pub fn set_lease(&self, until: Option<Time>) {
+        self.lease.set_deadline(until);
     }
 
     /// Returns the time until which the kernel's lease is guaranteed to be valid, if a renewal has succeeded since the

@@ -463,22 +463,10 @@ mod tests {
         });
         let rules = table.chains.iter().flat_map(|c| &c.rules).flat_map(|r| r.statements.clone());
         for statement in verdicts.chain(rules) {
-            match &statement {
-                Statement::In(_, set)
-                | Statement::Vmap(_, set)
-                | Statement::Add(set, _)
-                | Statement::Update(set, _)
-                | Statement::SetMacFrom(_, _, set)
-                | Statement::SetMarkFromMap(_, set)
-                | Statement::UpdateMap(set, ..)
-                | Statement::DeleteFromMap(set, ..) => {
-                    assert!(table.set(set).is_some(), "no set {set}");
-                }
-                Statement::Verdict(verdict) => {
-                    let there = verdict.chain().is_none_or(|chain| table.chain(chain).is_some());
-                    assert!(there, "no chain for {verdict:?}");
-                }
-                _ => {}
+            assert!(statement.set().is_none_or(|set| table.set(set).is_some()), "no set for {statement:?}");
+            if let Statement::Verdict(verdict) = &statement {
+                let there = verdict.chain().is_none_or(|chain| table.chain(chain).is_some());
+                assert!(there, "no chain for {verdict:?}");
             }
         }
     }

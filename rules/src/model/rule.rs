@@ -106,6 +106,23 @@ pub enum Statement {
     Verdict(Verdict),
 }
 
+impl Statement {
+    /// Returns the name of the set or map that the statement uses, if any.
+    pub(crate) fn set(&self) -> Option<&str> {
+        match self {
+            Self::In(_, set)
+            | Self::Vmap(_, set)
+            | Self::Add(set, _)
+            | Self::Update(set, _)
+            | Self::SetMacFrom(_, _, set)
+            | Self::SetMarkFromMap(_, set)
+            | Self::UpdateMap(set, ..)
+            | Self::DeleteFromMap(set, ..) => Some(set),
+            _ => None,
+        }
+    }
+}
+
 /// How two values are compared, byte by byte in network order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {

@@ -23,6 +23,11 @@ pub(super) trait ExistingTable {
     /// declarations, because set declarations, hooks and comments cannot be modified.
     fn is_compatible_with(&self, wanted: &Table) -> bool;
 
+    /// Whether a set must be deleted and created again, because its size cannot be changed in place.
+    fn needs_resizing(&self, _wanted: &Set) -> bool {
+        false
+    }
+
     /// Whether a chain already has the desired rules.
     fn has_rules(&self, family: Family, wanted: &Chain) -> Result<bool, Error>;
 
@@ -38,13 +43,16 @@ pub(super) fn repair(
 ) -> Result<(), Error> {
     let home = TableId::from(wanted);
     let chains: BTreeSet<&str> = present.chains().collect();
-    let sets: BTreeSet<&str> = present.sets().collect();
+    let resized: Vec<&str> =
+        wanted.sets.iter().filter(|set| present.needs_resizing(set)).map(|set| set.name.as_str()).collect();
+    let sets: BTreeSet<&str> = present.sets().filter(|name| !resized.contains(name)).collect();
     for chain in wanted.chains.iter().filter(|c| !chains.contains(c.name.as_str())) {
         transaction.chain(home, chain)?;
     }
     let mut changed = Vec::new();
     for chain in &wanted.chains {
-        if !present.has_rules(wanted.family, chain)? {
+        let mut used = chain.rules.iter().flat_map(|rule| &rule.statements).filter_map(Statement::set);
+        if used.any(|set| resized.contains(&set)) || !present.has_rules(wanted.family, chain)? {
             changed.push(chain);
         }
     }
@@ -52,6 +60,9 @@ pub(super) fn repair(
     let flushed = changed.iter().map(|c| c.name.as_str()).filter(|name| chains.contains(name));
     for name in flushed.chain(surplus()) {
         transaction.flush_chain(home, name)?;
+    }
+    for name in &resized {
+        transaction.delete_set(home, name)?;
     }
     for set in &wanted.sets {
         if sets.contains(set.name.as_str()) {
@@ -140,7 +151,9 @@ impl ExistingTable for Table {
 
     fn is_compatible_with(&self, wanted: &Table) -> bool {
         let declared = |set: &Set| {
-            (set.key, set.size, set.timeout, set.data, set.filled, set.comment.clone(), set.declaration())
+            // A set can be resized if all of its elements are known.
+            let size = set.size.filter(|_| set.filled != ElementSource::ByCommits);
+            (set.key, size, set.timeout, set.data, set.filled, set.comment.clone(), set.declaration())
         };
         let set_fits =
             |set: &Set| self.set(&set.name).is_none_or(|present| declared(present) == declared(set));
@@ -152,6 +165,10 @@ impl ExistingTable for Table {
         self.comment == wanted.comment
             && wanted.sets.iter().all(set_fits)
             && wanted.chains.iter().all(chain_fits)
+    }
+
+    fn needs_resizing(&self, wanted: &Set) -> bool {
+        self.set(&wanted.name).is_some_and(|present| present.size != wanted.size)
     }
 
     fn has_rules(&self, _: Family, wanted: &Chain) -> Result<bool, Error> {

@@ -28,6 +28,8 @@ pub enum KernelRequest {
     Renew(Time),
     /// Remove all slice states, because the agent has exited gracefully.
     Clear,
+    /// Install the rules of a new configuration.
+    Configure,
     /// Replace the routes of relay mode.
     Routes(Routes),
 }
@@ -38,7 +40,7 @@ impl KernelRequest {
         match self {
             KernelRequest::Apply(change, ..) => Some(change.lease_until),
             KernelRequest::Renew(until) => Some(Some(*until)),
-            KernelRequest::Clear | KernelRequest::Routes(_) => None,
+            KernelRequest::Clear | KernelRequest::Configure | KernelRequest::Routes(_) => None,
         }
     }
 }

@@ -98,6 +98,12 @@ impl Node {
         }
     }
 
+    /// Records that the kernel has been set up for a new config, and sends the vote that was withheld until then.
+    pub(super) fn handle_config_installed(&mut self) {
+        self.uninstalled_configs = self.uninstalled_configs.saturating_sub(1);
+        self.outbox.queue_broadcast();
+    }
+
     fn staged_id(&self) -> Option<ConfigId> {
         self.staged.as_ref().map(|s| s.cluster.config)
     }
@@ -171,6 +177,7 @@ impl Node {
         self.agreement.agreed = false;
         self.outbox.queue_broadcast();
         self.emit(Event::ConfigChanged);
+        self.uninstalled_configs += 1;
         self.actions.push_back(Action::ConfigApplied(staged));
         match after {
             Some(_) => self.cancel_config_leave(),

@@ -177,6 +177,15 @@ impl Node {
         if self.is_rule_disabled(Broken::StaleAcks) { 0 } else { self.agreement.view_seq }
     }
 
+    /// Returns the view that this host reports.
+    ///
+    /// There is none while the kernel still has the rules of an earlier config. Our claims then do not describe what
+    /// the kernel accepts, so no peer may acquire slices.
+    pub(super) fn vote(&self) -> Option<ViewId> {
+        let view = self.agreement.view.as_ref().filter(|_| self.uninstalled_configs == 0)?;
+        self.view_covers_serving_peers(view).then_some(view.id)
+    }
+
     /// Returns whether our view counts as a vote, which requires it to contain every live peer that may hold slices.
     pub(super) fn view_covers_serving_peers(&self, view: &View) -> bool {
         let outside = |(name, peer): (&String, &super::Peer)| {

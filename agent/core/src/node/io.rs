@@ -110,6 +110,8 @@ pub enum Input {
         /// The slices for which the list contains all of that host's connections.
         slices: Claims,
     },
+    /// The kernel has been set up for the config of an [`Action::ConfigApplied`].
+    ConfigInstalled,
     /// The MAC address of the service interface, to which other hosts relay packets.
     Mac([u8; 6]),
     /// The service interface has received frames from other machines since this input was last given. Once per
@@ -185,7 +187,8 @@ pub enum Action {
     },
     /// Save this checkpoint for the next agent during this boot, before executing any further action.
     SaveCheckpoint(Option<Box<Checkpoint>>),
-    /// A new config has taken effect.
+    /// A new config has taken effect. Set the kernel up for it before applying any later change, and then give
+    /// [`Input::ConfigInstalled`].
     #[serde(rename = "DefinitionInForce")]
     ConfigApplied(Box<Staged>),
     /// Report an event to the operator.

@@ -161,6 +161,8 @@ pub struct Node {
     #[serde(skip)]
     last_stall: Option<Time>,
     staged: Option<Box<Staged>>,
+    /// Number of configs that have taken effect but that the kernel has not been set up for yet.
+    uninstalled_configs: u32,
     /// The config that we previously served with, and when we switched away from it. This is kept for one expiry
     /// period.
     previous_config: Option<(ConfigId, Time)>,
@@ -298,6 +300,7 @@ impl Node {
             Input::VipProbeReply { by } => self.joining.vip_responder = by,
             Input::Weight(weight) => self.change_weight(weight),
             Input::Stage(staged) => self.stage(*staged),
+            Input::ConfigInstalled => self.handle_config_installed(),
             Input::Scanned(scan) => self.handle_scan(&scan),
             Input::ConnectionsListed { host, round, slices } => self.handle_list(host, round, &slices),
             Input::Reachability(answered) => self.set_reachability(answered),

@@ -122,7 +122,7 @@ impl Node {
             weight: self.weight,
             isolated: self.isolation.isolated,
             candidate: self.joining.candidate_since.is_some() || self.may_take_over_alone(),
-            view: self.agreement.view.as_ref().filter(|v| self.view_covers_serving_peers(v)).map(|v| v.id),
+            view: self.vote(),
             drained: self.drained.clone(),
             health_failures: self.health_failures.clone(),
             holds: self.holds.clone(),

@@ -16,6 +16,9 @@ use crate::util::runtime::runtime;
 /// Interval between polls of the agent.
 const POLL: Duration = Duration::from_millis(500);
 
+/// Interval between polls while a configuration is being activated, which usually takes less than [`POLL`].
+const ACTIVATION_POLL: Duration = Duration::from_millis(50);
+
 /// Maximum time to wait for a restarted agent to respond.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -69,7 +72,7 @@ pub(super) fn wait_until_config_active(run_dir: &Path) -> Result<()> {
                 return Ok(());
             }
         }
-        sleep(POLL);
+        sleep(ACTIVATION_POLL);
     }
 }
 

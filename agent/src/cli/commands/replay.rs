@@ -166,6 +166,7 @@ fn describe(input: &Input) -> String {
             format!("not receiving delivery probes from {} ({:?})", hosts.join(", "), sight.arrival)
         }
         Input::Weight(weight) => format!("operator command: set the weight to {weight}"),
+        Input::ConfigInstalled => "the kernel has the new configuration".into(),
         Input::Stage(_) => "new configuration loaded".into(),
         Input::Scanned(scan) => {
             format!("{} connections remain on slices that were handed over", scan.left.connections)

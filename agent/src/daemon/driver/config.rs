@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use onemac_config::ClusterConfig;
-use onemac_core::node::{Input, Sources};
+use onemac_core::node::Input;
 use onemac_decisions::agent::Requester;
 use onemac_decisions::commands::Edit;
 use onemac_decisions::refusal::Refusal;
@@ -86,50 +85,6 @@ impl Driver {
         let former = String::from_utf8_lossy(&former);
         let former = onemac_config::parse("the former config", &former).map_err(|it| it.to_string())?;
         self.agent.configs.admit_from_peer(&former)
-    }
-
-    /// Applies a configuration that has just become active.
-    pub(super) async fn apply_config(&mut self, sources: Option<Sources>) {
-        let config = self.agent.configs.active().clone();
-        let before = std::mem::replace(&mut self.context.config, config);
-        let before = (before, std::mem::replace(&mut self.context.host, self.agent.configs.me.clone()));
-        if let Some(sources) = sources {
-            self.change_kernel(&before.0, &before.1.interface, &sources).await;
-            self.update_network_info();
-            if let Err(error) = self.reconfigure_services(false) {
-                tracing::error!("{error}");
-            }
-            self.files.checkpoint.change_config(self.agent.config());
-        }
-        self.persist_state();
-        self.housekeeping.reconfigure(clock::now(), &self.context);
-    }
-
-    /// Updates the kernel state from the previous configuration `before`, which used the interface `device`.
-    async fn change_kernel(&self, before: &ClusterConfig, device: &str, sources: &Sources) {
-        let config = &self.context.config;
-        let wanted = setup::initial_state(config, &self.context.host, &self.context.secrets);
-        let same = (&wanted.vips, &wanted.services, wanted.interface.as_str())
-            == (&before.vips, &setup::kernel_services(before), device)
-            && setup::forwarded_services(config) == setup::forwarded_services(before)
-            && wanted.prefixes == before.vip_prefixes
-            && wanted.gateway == setup::gateway(before);
-        let hosts = config.hosts.iter().map(|h| h.gossip.ip());
-        self.kernel.set_external_addresses(wanted.vips.clone(), hosts.collect());
-        // Unchanged rules are not replaced. The event loop blocks here, because this host's reports advertise the new
-        // configuration from now on and the kernel must match it before the next report is sent.
-        let began = clock::now();
-        if !same && let Err(error) = self.kernel.change(&before.vips, wanted, sources).await {
-            tracing::error!("{error}");
-        }
-        let took = clock::now().since(began);
-        if took > before.timing.heartbeat {
-            tracing::warn!(
-                "applying the new configuration took {} ms in the kernel, which is longer than a heartbeat; if it takes \
-                 longer than the lease, this host loses its slices",
-                took.as_millis()
-            );
-        }
     }
 
     /// Starts the configured health checks and real servers. `continued` is true if this agent resumes the previous

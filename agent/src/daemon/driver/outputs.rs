@@ -5,6 +5,7 @@ use onemac_core::report::HostState;
 use onemac_decisions::agent::Output;
 
 use super::Driver;
+use super::activation::Ordered;
 use crate::daemon::{run_files, slice_states};
 use crate::gossip::peer_message::PeerMessage;
 use crate::observe::conditions::ClientFault;
@@ -19,17 +20,22 @@ impl Driver {
         seen.into_iter().for_each(|input| self.handle(input));
         let now = self.now();
         self.probes.check_reachability(now, &self.context, &mut self.agent, &self.path, &self.kernel);
-        self.process_outputs().await;
+        self.process_outputs();
+        if !self.activation.is_installing() {
+            self.relay.update_routes(clock::now(), &self.context, &self.agent, &self.path, &self.kernel);
+        }
         self.relay.tick(clock::now(), &self.context, &self.agent, &self.path, &self.kernel);
         self.connections.scanner.schedule_if_needed(&self.agent);
         self.run_housekeeping();
         self.transports.publish_if_stable(clock::now()).await;
-        if self.requests.restart.is_due(clock::now(), self.agent.is_settled()) {
+        if !self.activation.is_installing()
+            && self.requests.restart.is_due(clock::now(), self.agent.is_settled())
+        {
             self.restart().await;
         }
     }
 
-    pub(super) async fn process_outputs(&mut self) {
+    pub(super) fn process_outputs(&mut self) {
         while let Some(output) = self.agent.poll(clock::now()) {
             match output {
                 Output::Report(_, outgoing) => {
@@ -45,9 +51,9 @@ impl Driver {
                 Output::Command(host, id, command) => {
                     self.send_sealed(&host, &PeerMessage::Command { id, command })
                 }
-                Output::Reply(asker, said) => self.reply(asker, said),
+                Output::Reply(asker, said) => self.run_in_order(Ordered::Reply(asker, said)),
                 Output::Edit(asker, edit) => self.edit(asker, &edit),
-                Output::ConfigApplied(sources) => self.apply_config(sources).await,
+                Output::ConfigApplied(sources) => self.activate(sources),
                 Output::SavedStateChanged => self.persist_state(),
                 Output::Ignored(host) => tracing::warn!(
                     "ignoring heartbeats from {host}, which has this cluster's secret but is not in the configuration; \
@@ -57,14 +63,19 @@ impl Driver {
             }
         }
         self.files.record(&mut self.agent, &self.context);
-        self.housekeeping.roles.update(&self.context, &self.agent, self.path.up);
+        if !self.activation.is_installing() {
+            self.housekeeping.roles.update(&self.context, &self.agent, self.path.up);
+        }
     }
 
     fn act(&mut self, action: Action) {
         match action {
-            Action::Apply(change) => self.apply(change),
+            Action::Apply(change) => {
+                self.kernel.netfilter.set_lease(change.lease_until);
+                self.run_in_order(Ordered::Change(change));
+            }
             Action::Renew { lease_until } => {
-                self.kernel.netfilter.renew(lease_until);
+                self.kernel.netfilter.set_lease(Some(lease_until));
                 self.requests.restart.renewed = true;
             }
             Action::RequestConnections { host, round, slices } => {
@@ -83,13 +94,14 @@ impl Driver {
         }
     }
 
-    fn apply(&mut self, change: Change) {
+    /// Sends a change of slice states to the kernel.
+    pub(super) fn apply(&mut self, change: Change) {
         self.housekeeping.counts.commit_started(clock::now(), &change);
         self.relay.prepare_change(&self.context, &self.agent, &self.kernel.netfilter);
         let mac_of = |host: &str| self.agent.peer_mac(host);
         let services = slice_states::services(&self.context.config, &change.slices, &mac_of);
         let elsewhere = self.connections.lists.remote_connections(&change.slices).copied().collect();
-        self.kernel.netfilter.change(change.id, services, elsewhere, change.lease_until);
+        self.kernel.netfilter.change(change.id, services, elsewhere);
     }
 
     /// Notifies systemd and runs housekeeping when they are due. No separate timer is needed, because the core's
@@ -122,6 +134,6 @@ impl Driver {
                 "exiting now because systemd's stop timeout is about to expire; the remaining connections will break"
             );
         }
-        is_late || state == HostState::Left
+        is_late || state == HostState::Left && !self.activation.is_installing()
     }
 }

@@ -6,6 +6,7 @@ use onemac_decisions::agent::Requester;
 use onemac_decisions::refusal::CommandResult;
 
 use super::Driver;
+use super::activation::Ordered;
 use crate::control::messages::CommandRequest;
 use crate::control::server::{ControlRequest, ReplySender};
 use crate::daemon::leaving::quorum_loss_warning;
@@ -27,7 +28,7 @@ pub struct Requests {
 }
 
 impl Driver {
-    pub(super) async fn handle_request(&mut self, question: ControlRequest) {
+    pub(super) fn handle_request(&mut self, question: ControlRequest) {
         match question {
             ControlRequest::Backend(request, answer) => {
                 let said = self.real_servers.apply_command(&self.context, request);
@@ -45,8 +46,8 @@ impl Driver {
             }
             ControlRequest::Reload(meant, answer) => {
                 let said = self.reload(meant);
-                self.process_outputs().await;
-                drop(answer.send(said));
+                self.process_outputs();
+                self.run_in_order(Ordered::ReloadReply(answer, said));
             }
             ControlRequest::Restart(answer) => match self.can_restart() {
                 Ok(()) => self.requests.restart.check(&self.context, answer),

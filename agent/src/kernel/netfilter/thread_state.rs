@@ -186,6 +186,8 @@ impl State {
     }
 
     fn rebase(&mut self, mut wanted: DesiredState, sources: &Sources) -> bool {
+        take_priority_for(&wanted);
+        let installed = self.refused.is_none().then(|| ruleset(&self.wanted));
         for service in &mut wanted.services {
             service.slices = inherited(&self.wanted.services, service, sources.get(&service.name));
             inherit_routes(&self.wanted.services, service, sources.get(&service.name));
@@ -199,10 +201,12 @@ impl State {
             (new.hosts, new.relaying, new.traced) = (old.hosts, old.relaying, old.traced);
         }
         self.wanted = wanted;
-        take_priority_for(&self.wanted);
-        // The agent's event loop waits for this. Every commit is followed by a check, so the rules are read back right
-        // afterwards.
-        self.install_with(Rules::replace)
+        // Send only the differences if possible. After a replacement, the check that follows every commit reads the
+        // rules back.
+        self.install_with(|rules, wanted| match installed.map(|from| rules.update(&from, wanted)) {
+            Some(Ok(true)) => Ok(()),
+            _ => rules.replace(wanted),
+        })
     }
 
     fn set_routes(&mut self, Routes { hosts, mut services }: Routes) {
@@ -404,7 +408,10 @@ impl State {
         self.install_with(Rules::install_in_batches)
     }
 
-    fn install_with(&mut self, how: fn(&mut Rules, &Ruleset) -> std::result::Result<(), Error>) -> bool {
+    fn install_with(
+        &mut self,
+        how: impl FnOnce(&mut Rules, &Ruleset) -> std::result::Result<(), Error>,
+    ) -> bool {
         let wanted = DesiredState { lease: self.lease.lease(), ..self.wanted.clone() };
         self.sieve.prepare(&self.wanted);
         let outcome = unwatched(self.watch.as_ref(), || how(&mut self.rules, &ruleset(&wanted)));

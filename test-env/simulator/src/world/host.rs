@@ -386,6 +386,7 @@ impl World {
             h.kernel.queue.iter().rev().filter(|(by, _)| *by == agent).find_map(|(_, work)| work.lease());
         match work {
             KernelRequest::Renew(_) if newer.is_some() => {}
+            KernelRequest::Configure => self.deliver_kernel_reply(host, agent, Input::ConfigInstalled),
             KernelRequest::Routes(routes) => h.kernel.routes = routes,
             KernelRequest::Clear => {
                 h.kernel.routes = Routes::default();

@@ -408,7 +408,11 @@ impl World {
                     self.log(|| format!("{} answers {said:?}", name(host)))
                 }
                 Output::Edit(asker, edit) => self.edit(host, asker, &edit),
-                Output::ConfigApplied(_) | Output::SavedStateChanged => self.update_unknown_peers(host),
+                Output::ConfigApplied(Some(_)) => {
+                    self.update_unknown_peers(host);
+                    self.queue_kernel_request(host, KernelRequest::Configure);
+                }
+                Output::ConfigApplied(None) | Output::SavedStateChanged => self.update_unknown_peers(host),
                 Output::TooLarge | Output::Ignored(_) => {}
             }
         }

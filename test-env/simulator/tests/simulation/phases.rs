@@ -75,6 +75,7 @@ fn inputs(world: &World) -> Vec<(&'static str, Input, Duration)> {
         ("probes", Input::Delivery(Delivery::default())),
         ("weight", Input::Weight(0)),
         ("definition", Input::Stage(Box::new(Staged { cluster, follow, sources: Sources::new() }))),
+        ("config installed", Input::ConfigInstalled),
         ("a scan", Input::Scanned(ConntrackScan::default())),
         ("a list", Input::ConnectionsListed { host: name(1), round, slices: Claims::new() }),
         ("address", Input::Mac([2; 6])),
