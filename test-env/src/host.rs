@@ -382,6 +382,12 @@ impl Host {
         Ok(())
     }
 
+    /// Returns the DNS server's process ID, if one was started.
+    #[must_use]
+    pub fn nameserver_pid(&self) -> Option<Pid> {
+        self.programs.lock().nameserver.as_ref().map(Process::pid)
+    }
+
     /// Kills the DNS server, if it is running.
     pub fn kill_nameserver(&self) {
         drop(self.programs.lock().nameserver.take());

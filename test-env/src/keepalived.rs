@@ -14,7 +14,7 @@ use crate::real_server::{GATEWAY4, RealServer};
 use crate::topology::addr;
 use crate::wait::poll_until;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Method for forwarding a service's packets to its real servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,8 +32,6 @@ pub enum ForwardingMethod {
 /// The kernel subsystem that forwards packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forwarder {
-    /// No forwarding. The hosts serve the clients locally.
-    Nothing,
     /// nftables, which selects a server by hashing the client address in the same way on both hosts.
     Nftables,
     /// IPVS, which synchronises its connections to the other host.
@@ -49,6 +47,20 @@ pub struct Keepalived {
     pub method: ForwardingMethod,
     /// The kernel subsystem that forwards the packets.
     pub forwarder: Forwarder,
+}
+
+/// Starts keepalived on a host with these flags and this configuration.
+pub(crate) fn launch(host: &Host, flags: &str, config: &str) -> Result<Process> {
+    let dir = host.dir().join("keepalived");
+    let script =
+        format!("keepalived {flags} --dont-fork --log-console --log-detail -f /etc/keepalived/lab.conf");
+    let command = command_with_mounts(host.netns(), &dir, &["/etc/keepalived"], &script)?;
+    fs::write(dir.join("etc/keepalived/lab.conf"), config)?;
+    Process::start(command, "keepalived", &dir.join("log"), false)
+}
+
+pub(crate) fn holds_vip(host: &Host) -> Result<bool> {
+    Ok(host.netns().run("ip", &["-br", "address"])?.contains(&addr::VIP4.to_string()))
 }
 
 impl Keepalived {
@@ -67,34 +79,27 @@ impl Keepalived {
                 .sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv4.conf.all.send_redirects", "0")])?;
             let mut text = self.text(priority);
             let which = match self.forwarder {
-                Forwarder::Nothing => "--vrrp ",
                 Forwarder::Nftables => {
                     host.netns().run("nft", &[&self.rules(host, servers, ports)])?;
-                    "--vrrp "
+                    "--vrrp"
                 }
                 Forwarder::Ipvs => {
                     text.extend(ports.map(|port| self.virtual_server(servers, port)));
                     ""
                 }
             };
-            let dir = host.dir().join("keepalived");
-            let script = format!(
-                "keepalived {which}--dont-fork --log-console --log-detail -f /etc/keepalived/lab.conf"
-            );
-            let command = command_with_mounts(host.netns(), &dir, &["/etc/keepalived"], &script)?;
-            fs::write(dir.join("etc/keepalived/lab.conf"), text)?;
-            Process::start(command, "keepalived", &dir.join("log"), false)
+            launch(host, which, &text)
         });
         let started = started.collect::<Result<Vec<_>>>()?;
-        let holds = |host: &Host| -> Result<bool> {
-            Ok(host.netns().run("ip", &["-br", "address"])?.contains(&addr::VIP4.to_string()))
-        };
         let forwards = |host: &Host| -> Result<bool> {
             Ok(self.forwarder != Forwarder::Ipvs
                 || host.netns().run("ipvsadm", &["-Sn"])?.lines().count() >= 8)
         };
         let works = poll_until(TIMEOUT, || {
-            Ok(holds(&hosts[0])? && !holds(&hosts[1])? && forwards(&hosts[0])? && forwards(&hosts[1])?)
+            Ok(holds_vip(&hosts[0])?
+                && !holds_vip(&hosts[1])?
+                && forwards(&hosts[0])?
+                && forwards(&hosts[1])?)
         });
         ensure!(works.is_ok(), "keepalived does not work; its log ends:\n{}", started[0].log_tail(20));
         Ok(started)
@@ -111,7 +116,7 @@ impl Keepalived {
             )
         };
         let tells = match self.forwarder {
-            Forwarder::Nothing | Forwarder::Nftables => "",
+            Forwarder::Nftables => "",
             Forwarder::Ipvs => " lvs_sync_daemon eth1 clients id 9\n",
         };
         let mut text = format!("global_defs {{\n vrrp_version 3\n{tells}}}\n");

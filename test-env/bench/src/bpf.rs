@@ -9,7 +9,6 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 use anyhow::{Context, Result, ensure};
-use nix::unistd::geteuid;
 
 const BPF_MAP_CREATE: libc::c_long = 0;
 const BPF_MAP_UPDATE_ELEM: libc::c_long = 2;
@@ -26,20 +25,6 @@ const BPF_PSEUDO_MAP_FD: u8 = 1;
 
 const HELPER_MAP_LOOKUP_ELEM: i32 = 1;
 const HELPER_GET_PRANDOM_U32: i32 = 7;
-
-/// Error returned when the kernel refuses to inject live frames even for root, as some hardened kernels do.
-#[derive(Debug)]
-pub struct LiveFramesUnsupported;
-
-impl std::fmt::Display for LiveFramesUnsupported {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(
-            "this kernel refuses BPF_PROG_RUN with live frames, also to root: nothing can be measured here",
-        )
-    }
-}
-
-impl std::error::Error for LiveFramesUnsupported {}
 
 /// The XDP program's verdict for each frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -237,9 +222,6 @@ pub fn run(program: BorrowedFd<'_>, frame: &[u8], ifindex: u32, repeat: u32, bat
         ..RunAttr::default()
     };
     let done = bpf(BPF_PROG_TEST_RUN, &mut attr);
-    if done.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EPERM)) && geteuid().is_root() {
-        return Err(LiveFramesUnsupported.into());
-    }
     done.with_context(|| {
         format!(
             "BPF_PROG_RUN with live frames ({repeat} frames of {} bytes into device {ifindex}); it needs \
@@ -248,6 +230,12 @@ pub fn run(program: BorrowedFd<'_>, frame: &[u8], ifindex: u32, repeat: u32, bat
         )
     })?;
     Ok(())
+}
+
+/// Returns whether the kernel injects live frames. Some hardened kernels refuse to, even for root.
+pub fn supports_live_frames() -> bool {
+    const LOOPBACK: u32 = 1;
+    load_drop_program().and_then(|program| run(program.as_fd(), &[0; 60], LOOPBACK, 1, 1)).is_ok()
 }
 
 /// Loads a program that drops every frame.

@@ -1,4 +1,4 @@
-//! The benchmark environment: a private network namespace containing a veth pair.
+//! The benchmark environment: a private network namespace containing the test interface.
 //!
 //! The namespace is anonymous and is destroyed when the process exits. The machine's own network is never modified.
 
@@ -11,6 +11,9 @@ use nix::unistd::Pid;
 use onemac_testkit::Netns;
 pub use onemac_testkit::command::run;
 pub use onemac_testkit::netns::sysctl;
+
+use crate::bpf;
+use crate::tap::Tap;
 
 /// The interface that receives the frames.
 pub const INTERFACE: &str = "service";
@@ -29,6 +32,8 @@ pub const VIP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x53);
 pub struct Lab {
     /// Index of the test interface.
     pub ifindex: u32,
+    /// The test interface, if it is a tap device because the kernel refuses live frames.
+    pub tap: Option<Tap>,
 }
 
 impl Lab {
@@ -40,23 +45,28 @@ impl Lab {
     /// Returns an error if the caller is not root or `ip` is not installed.
     pub fn enter() -> Result<Lab> {
         Netns::new()?.enter()?;
-        // The peer end is kept silent, so that the interface receives only injected frames.
+        let ip = |line: &str| run("ip", &line.split(' ').collect::<Vec<_>>());
+        let tap = (!bpf::supports_live_frames()).then(|| Tap::open(INTERFACE)).transpose()?;
+        if tap.is_none() {
+            ip("link add service type veth peer name far")?;
+            // The peer end is kept silent, so that the interface receives only injected frames.
+            ip("link set far arp off addrgenmode none up")?;
+        }
         for line in [
             "link set lo up",
-            "link add service address 02:00:00:00:00:11 type veth peer name far",
+            "link set service address 02:00:00:00:00:11",
             // Older kernels reject a chain for an interface that does not exist.
             "link add onemac0 type veth peer name unused",
-            "link set far arp off addrgenmode none up",
             "link set service addrgenmode none up",
             "addr add 192.0.2.11/24 dev service",
             "addr add 192.0.2.53/32 dev service",
             "route add default via 192.0.2.1 dev service",
             "maddr add 01:00:5e:00:01:01 dev service",
         ] {
-            run("ip", &line.split(' ').collect::<Vec<_>>())?;
+            ip(line)?;
         }
         let ifindex = nix::net::if_::if_nametoindex(INTERFACE).context("index of the device just made")?;
-        Ok(Lab { ifindex })
+        Ok(Lab { ifindex, tap })
     }
 }
 

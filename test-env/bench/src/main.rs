@@ -8,10 +8,12 @@
 mod bpf;
 mod contender;
 mod frame;
+mod injector;
 mod lab;
 mod measure;
 mod product;
 mod report;
+mod tap;
 mod xdp;
 
 use std::path::PathBuf;
@@ -21,7 +23,6 @@ use anyhow::{Result, ensure};
 use clap::Parser;
 use onemac_testkit::{progress, say};
 
-use crate::bpf::LiveFramesUnsupported;
 use crate::contender::Contender;
 use crate::frame::Transport;
 use crate::lab::Lab;
@@ -73,20 +74,13 @@ struct Args {
     tries: Vec<PathBuf>,
 }
 
-/// Exit code used when the benchmark cannot run on this machine, following automake's convention for skipped tests.
-const NOT_RUN: u8 = 77;
-
 fn main() -> ExitCode {
     match run(&Args::parse()) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
             eprintln!("reject: {error:#}");
-            if error.downcast_ref::<LiveFramesUnsupported>().is_some() {
-                ExitCode::from(NOT_RUN)
-            } else {
-                ExitCode::FAILURE
-            }
+            ExitCode::FAILURE
         }
     }
 }
@@ -102,12 +96,19 @@ fn run(args: &Args) -> Result<bool> {
     let ours = if args.accepted || args.xdp { Vec::new() } else { contender::onemac_contenders()? };
     let lab = Lab::enter()?;
     lab::pin(args.core)?;
+    if lab.tap.is_some() {
+        eprintln!(
+            "reject: this kernel refuses live frames in BPF_PROG_RUN, so the frames are written to a tap device"
+        );
+    }
     let (figures, promises) = if args.xdp {
         xdp::measure(&lab, effort)?
     } else if args.accepted {
         (measure::accepted(&lab, &contender::accepting_contenders(&args.tries)?, effort)?, Vec::new())
     } else {
         let mut contenders = contender::baseline_contenders(&args.iptables, args.emulate_xt_cluster)?;
+        // With a tap device, a drop in the driver is the zero point of all other results.
+        contenders.retain(|contender| lab.tap.is_none() || !contender.is_xdp());
         contenders.extend(ours);
         contenders.extend(contender::multi_service_contenders());
         for file in &args.tries {

@@ -9,9 +9,10 @@ use nix::time::{ClockId, clock_gettime};
 use onemac_testkit::progress;
 use serde_json::Value;
 
-use crate::bpf::{Action, Program};
+use crate::bpf::Action;
 use crate::contender::{CLIENTS, Contender, ObserverHook, PROBED_CLIENTS, RejectedClients, client};
 use crate::frame::{self, Transport};
+use crate::injector::Injector;
 use crate::lab::{self, INTERFACE, Lab};
 
 /// Parameters of a measurement.
@@ -43,8 +44,7 @@ pub struct Measurement {
 /// A contender with its frames.
 struct Turn<'a> {
     contender: &'a Contender,
-    frame: Vec<u8>,
-    program: Program,
+    injector: Injector<'a>,
     accepted_clients: usize,
 }
 
@@ -58,11 +58,11 @@ pub fn all(lab: &Lab, contenders: &[Contender], effort: RunParams) -> Result<Vec
         progress::set_message(format!("trying out {}", contender.name));
         turns.push(prepare(lab, contender, effort)?);
     }
-    rounds(lab, &turns, effort)
+    rounds(&turns, effort)
 }
 
-fn rounds(lab: &Lab, turns: &[Turn<'_>], effort: RunParams) -> Result<Vec<Measurement>> {
-    let times = run_interleaved(turns.len(), effort, |turn| time(lab, &turns[turn], effort))?;
+fn rounds(turns: &[Turn<'_>], effort: RunParams) -> Result<Vec<Measurement>> {
+    let times = run_interleaved(turns.len(), effort, |turn| time(&turns[turn], effort))?;
     let figure = |(turn, ns): (&Turn<'_>, _)| Measurement {
         name: turn.contender.name.clone(),
         description: turn.contender.description.clone(),
@@ -104,11 +104,10 @@ pub fn accepted(lab: &Lab, contenders: &[Contender], effort: RunParams) -> Resul
     }
     let mut turns = Vec::new();
     for contender in contenders {
-        let program = mixed(contender, Action::Pass, &clients, effort.transport)?;
-        let frame = frame::frame(contender.mac, clients[0], contender.vip, effort.transport);
+        let injector = Injector::new(lab, contender, Action::Pass, &clients, effort.transport)?;
         contender.load()?;
         lab::run_with_input("nft", &["-f", "-"], &observer_rules(contender, 50))?;
-        program.run(&frame, lab.ifindex, PROBED_CLIENTS * 64, effort.batch)?;
+        injector.send(PROBED_CLIENTS * 64, effort.batch)?;
         let seen = seen(contender.witness)?;
         contender.unload()?;
         ensure!(
@@ -118,9 +117,9 @@ pub fn accepted(lab: &Lab, contenders: &[Contender], effort: RunParams) -> Resul
             seen.len(),
             clients.len()
         );
-        turns.push(Turn { contender, frame, program, accepted_clients: clients.len() });
+        turns.push(Turn { contender, injector, accepted_clients: clients.len() });
     }
-    rounds(lab, &turns, effort)
+    rounds(&turns, effort)
 }
 
 /// Creates a conntrack entry for an established connection from each client.
@@ -138,14 +137,11 @@ fn connect(clients: &[IpAddr], vip: IpAddr) -> Result<()> {
     lab::run_with_input("conntrack", &["--load-file", "-"], &lines).map(drop)
 }
 
-fn time(lab: &Lab, turn: &Turn, effort: RunParams) -> Result<f64> {
+fn time(turn: &Turn, effort: RunParams) -> Result<f64> {
     turn.contender.load()?;
-    turn.program.run(&turn.frame, lab.ifindex, effort.frames.div_ceil(10), effort.batch)?;
-    let before = cpu_ns()?;
-    turn.program.run(&turn.frame, lab.ifindex, effort.frames, effort.batch)?;
-    let spent = cpu_ns()? - before;
+    let ns = turn.injector.time(effort.frames, effort.batch)?;
     turn.contender.unload()?;
-    Ok(spent as f64 / f64::from(effort.frames))
+    Ok(ns)
 }
 
 /// Returns the CPU time of this thread. The kernel processes the frames inside the thread's own system call, so this
@@ -157,24 +153,23 @@ pub fn cpu_ns() -> Result<i64> {
 }
 
 /// Finds the clients that the contender rejects, and verifies that it drops their packets.
-fn prepare<'a>(lab: &Lab, contender: &'a Contender, effort: RunParams) -> Result<Turn<'a>> {
+fn prepare<'a>(lab: &'a Lab, contender: &'a Contender, effort: RunParams) -> Result<Turn<'a>> {
     let about = || format!("trying out \"{}\"", contender.name);
     let tried: Vec<IpAddr> = (0..PROBED_CLIENTS).map(|number| client(contender.vip, number)).collect();
-    let frame = frame::frame(contender.mac, tried[0], contender.vip, effort.transport);
     if contender.is_xdp() {
-        let program = mixed(contender, Action::Drop, &tried, effort.transport)?;
-        return Ok(Turn { contender, frame, program, accepted_clients: 0 });
+        let injector = Injector::new(lab, contender, Action::Drop, &tried, effort.transport)?;
+        return Ok(Turn { contender, injector, accepted_clients: 0 });
     }
     // With 64 frames per client, the probability that some client is never picked is 1e-25.
     let frames = PROBED_CLIENTS * 64;
-    let all = mixed(contender, Action::Pass, &tried, effort.transport)?;
-    let feed = |program: &Program, rules: bool| -> Result<BTreeSet<IpAddr>> {
+    let all = Injector::new(lab, contender, Action::Pass, &tried, effort.transport)?;
+    let feed = |injector: &Injector, rules: bool| -> Result<BTreeSet<IpAddr>> {
         contender.unload()?;
         if rules {
             contender.load()?;
         }
         lab::run_with_input("nft", &["-f", "-"], &observer_rules(contender, 1000))?;
-        program.run(&frame, lab.ifindex, frames, effort.batch)?;
+        injector.send(frames, effort.batch)?;
         let seen = seen(contender.witness)?;
         contender.unload()?;
         Ok(seen)
@@ -205,20 +200,10 @@ fn prepare<'a>(lab: &Lab, contender: &'a Contender, effort: RunParams) -> Result
         about(),
         rejected.len()
     );
-    let program = mixed(contender, Action::Pass, &rejected, effort.transport)?;
-    let passed = feed(&program, true).with_context(about)?;
+    let injector = Injector::new(lab, contender, Action::Pass, &rejected, effort.transport)?;
+    let passed = feed(&injector, true).with_context(about)?;
     ensure!(passed.is_empty(), "{}: {} rejected clients passed the second time", about(), passed.len());
-    Ok(Turn { contender, frame, program, accepted_clients: accepted.len() })
-}
-
-fn mixed(contender: &Contender, action: Action, clients: &[IpAddr], transport: Transport) -> Result<Program> {
-    let fields = frame::client_fields(contender.vip, transport);
-    let rows: Vec<Vec<u8>> = clients
-        .iter()
-        .map(|client| frame::frame(contender.mac, *client, contender.vip, transport))
-        .map(|frame| frame::row(&frame, &fields))
-        .collect();
-    Program::with_random_clients(action, &fields, &rows)
+    Ok(Turn { contender, injector, accepted_clients: accepted.len() })
 }
 
 /// Returns rules that record the clients they see. They run after all chains with a lower priority value.

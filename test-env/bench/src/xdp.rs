@@ -4,23 +4,21 @@
 //! If the kernel allows live frames, they are measured too. No target applies to them, because they bypass the driver
 //! entirely.
 
-use std::fs::File;
-use std::io::Write;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
-use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use onemac_rules::{Affinity, DesiredState, Service};
 use onemac_xdp::XdpFilter;
 
-use crate::bpf::{self, LiveFramesUnsupported};
+use crate::bpf;
 use crate::contender::{self, CLIENTS, SLICES, client};
 use crate::frame::frame;
-use crate::lab::{self, CLUSTER_MAC, Lab, VIP4, VIP6};
+use crate::lab::{CLUSTER_MAC, Lab, VIP4, VIP6};
 use crate::measure::{Measurement, RunParams, cpu_ns, run_interleaved};
 use crate::report::{Target, ratio};
+use crate::tap::Tap;
 
 /// Maximum cost, as a multiple of the drop-only program.
 const MAX_RATIO_TO_BARE: f64 = 1.6;
@@ -45,7 +43,7 @@ pub fn measure(lab: &Lab, effort: RunParams) -> Result<(Vec<Measurement>, Vec<Ta
     maps.commit(&wanted)?;
     maps.renew(Duration::from_secs(24 * 3600))?;
     let bare = bpf::load_drop_program()?;
-    let tap = Tap::open()?;
+    let tap = Tap::open(TAP)?;
     let [v4, v6] = [VIP4.into(), VIP6.into()].map(|vip| rejected(&wanted, vip, effort));
     let programs = [
         ("XDP drop", bare.as_fd(), &v4),
@@ -53,13 +51,9 @@ pub fn measure(lab: &Lab, effort: RunParams) -> Result<(Vec<Measurement>, Vec<Ta
         ("onemac, IPv6", ours.fd.as_fd(), &v6),
     ];
 
-    let ways = match bpf::run(bare.as_fd(), &v4[0], lab.ifindex, 1, effort.batch) {
-        Ok(()) => &[InjectionMethod::Tap, InjectionMethod::Live][..],
-        Err(error) if error.is::<LiveFramesUnsupported>() => {
-            eprintln!("reject: this kernel refuses live frames, so only the tap device is measured");
-            &[InjectionMethod::Tap]
-        }
-        Err(error) => return Err(error),
+    let ways = match lab.tap {
+        None => &[InjectionMethod::Tap, InjectionMethod::Live][..],
+        Some(_) => &[InjectionMethod::Tap],
     };
     let turns: Vec<_> = ways.iter().flat_map(|way| programs.map(|program| (*way, program))).collect();
     let times = run_interleaved(turns.len(), effort, |turn| {
@@ -95,32 +89,4 @@ fn rejected(wanted: &DesiredState, vip: IpAddr, effort: RunParams) -> Vec<Vec<u8
     let slice = |client| Affinity::Client.slice_of(client, None, wanted.slices, wanted.seed);
     let clients = (0..).map(|number| client(vip, number)).filter(|it| wanted.services[0].rejects(slice(*it)));
     clients.take(CLIENTS).map(|client| frame(CLUSTER_MAC, client, vip, effort.transport)).collect()
-}
-
-/// A tap device in the caller's network namespace. It is removed on drop.
-struct Tap {
-    file: File,
-    index: u32,
-}
-
-impl Tap {
-    fn open() -> Result<Tap> {
-        // The driver runs the XDP program itself only for non-blocking writers.
-        let file = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun");
-        let file = file.context("opening /dev/net/tun")?;
-        // `struct ifreq` consists of a 16-byte name followed by the flags.
-        let mut request = [0; 40];
-        request[..TAP.len()].copy_from_slice(TAP.as_bytes());
-        request[16..18].copy_from_slice(&((libc::IFF_TAP | libc::IFF_NO_PI) as u16).to_ne_bytes());
-        // SAFETY: The file is open, and the request buffer is as large as the struct that the kernel reads and writes.
-        let made = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) };
-        nix::errno::Errno::result(made).context("making a tap device")?;
-        lab::run("ip", &["link", "set", TAP, "addrgenmode", "none", "up"])?;
-        Ok(Tap { file, index: nix::net::if_::if_nametoindex(TAP)? })
-    }
-
-    fn write(&self, frames: &[Vec<u8>], count: u32) -> Result<()> {
-        let mut all = frames.iter().cycle().take(count as usize);
-        all.try_for_each(|frame| (&self.file).write_all(frame)).context("writing to the tap device")
-    }
 }

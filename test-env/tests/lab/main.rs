@@ -49,6 +49,7 @@ mod reception;
 mod refusals;
 mod relay;
 mod released;
+mod reload;
 mod roles;
 mod router;
 mod screenshots;

@@ -6,12 +6,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use nix::sys::ptrace;
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::Pid;
 use onemac_test_env::dns::Prober;
 use onemac_test_env::frames::{Injector, mac};
-use onemac_test_env::{AgentOptions, Host, Lab, Plan, addr, generation, owned_slices};
+use onemac_test_env::{AgentOptions, Host, Lab, PausedThread, Plan, addr, generation, owned_slices};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const EVERY: Duration = Duration::from_millis(100);
@@ -176,33 +173,6 @@ fn isolated_host_releases_slices_and_warns() -> Result<()> {
     watch.stop()?.ensure_no_duplicates("with one that was deaf")
 }
 
-/// Suspends one thread of an agent until dropped, to simulate a system call that hangs.
-struct Stopped(Pid);
-
-impl Stopped {
-    fn thread(agent: Pid, name: &str) -> Result<Self> {
-        for task in fs::read_dir(format!("/proc/{agent}/task"))? {
-            let task = task?.path();
-            if fs::read_to_string(task.join("comm"))?.trim() == name {
-                let thread =
-                    Pid::from_raw(task.file_name().and_then(|n| n.to_str()).context("no id")?.parse()?);
-                ptrace::seize(thread, ptrace::Options::empty())?;
-                ptrace::interrupt(thread)?;
-                let status = waitpid(thread, Some(WaitPidFlag::__WALL))?;
-                ensure!(matches!(status, WaitStatus::PtraceEvent(..)), "{name}: {status:?}");
-                return Ok(Self(thread));
-            }
-        }
-        anyhow::bail!("the agent has no thread {name}")
-    }
-}
-
-impl Drop for Stopped {
-    fn drop(&mut self) {
-        let _ = ptrace::detach(self.0, None);
-    }
-}
-
 #[test]
 #[ignore = "needs root"]
 fn reports_only_renewals_applied_by_kernel() -> Result<()> {
@@ -229,7 +199,7 @@ fn reports_only_renewals_applied_by_kernel() -> Result<()> {
 
     // With the lease thread suspended, neither method works. The core sees no renewals, and the event loop does not
     // block.
-    let stopped = Stopped::thread(host.agent_pid().context("no agent")?, "lease")?;
+    let stopped = PausedThread::new(host.agent_pid().context("no agent")?, "lease")?;
     agent.wait_for(&lab, "report from h2", 2)?;
     let before = agent.input_times(RENEWED)?.len();
     agent.wait_for(&lab, "report from h2", 50)?;
@@ -246,7 +216,7 @@ fn stuck_lease_renewal_affects_only_own_slices() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let watch = Prober::new(lab.clients(), 100, 100).watch(EVERY)?;
     let host = lab.host(1);
-    let stopped = Stopped::thread(host.agent_pid().context("no agent")?, "lease")?;
+    let stopped = PausedThread::new(host.agent_pid().context("no agent")?, "lease")?;
     lab.wait_until("the others have its share", PATIENCE, || {
         let others = owned_by(&lab, &[2, 3])?;
         ensure!(others == 1024, "the others own {others} slices");

@@ -15,6 +15,8 @@ use onemac_test_env::{Lab, Plan, RealServer, Server, addr, client_v4, connect_fr
 use onemac_testkit::frames::{ACK, ethernet_ip, tcp_packet, udp_packet};
 use onemac_testkit::{progress, say};
 
+use crate::floor;
+
 const CLIENTS: u16 = 64;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Target for the cost of `direct` relative to `nat`.
@@ -22,8 +24,9 @@ const GOAL: f64 = 0.7;
 /// Service port for each forwarding method.
 const DIRECT: u16 = 5300;
 const NAT: u16 = 5301;
-/// Address of the director that uses hand-written rules.
+/// Addresses of the directors that use hand-written rules.
 const MANUAL_DIRECTOR: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 60);
+const MANUAL_SHARED_DIRECTOR: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 61);
 
 /// Measures the cost of forwarding a packet with the `direct` and `nat` methods, and the request rate through each.
 #[derive(Args)]
@@ -54,10 +57,11 @@ fn requests(options: &Options) -> Result<()> {
     let lab = Lab::build(&plan("method: nat, snat: true", "192.0.2.151", ""))?;
     let (server, by_hand) = (RealServer::start(&lab, 1)?, RealServer::start(&lab, 2)?);
     server.assign_vips()?;
-    server.netns().ip(&format!("addr add {MANUAL_DIRECTOR}/32 dev lo"))?;
-    set_up_manual_director(&by_hand, &server)?;
+    let shared_by_hand = RealServer::start(&lab, 3)?;
+    set_up_manual_director(&by_hand, MANUAL_DIRECTOR, &server, false)?;
+    set_up_manual_director(&shared_by_hand, MANUAL_SHARED_DIRECTOR, &server, true)?;
     // A hardware switch floods frames for free, but this bridge would charge each copy to the sending thread.
-    for port in ["lan", "s1", "s2"] {
+    for port in ["lan", "s1", "s2", "s3"] {
         lab.switch().netns().ip(&format!("link set {port} type bridge_slave flood off"))?;
     }
     let listen = |port| server.netns().within(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?));
@@ -67,8 +71,10 @@ fn requests(options: &Options) -> Result<()> {
     let ways = [
         ("no director", (server.v4(), DIRECT).into(), &direct),
         ("direct, plain nft", (MANUAL_DIRECTOR, DIRECT).into(), &direct),
+        ("direct, floor", (MANUAL_SHARED_DIRECTOR, DIRECT).into(), &direct),
         ("direct, onemac", (addr::VIP4, DIRECT).into(), &direct),
         ("nat with snat, plain nft", (MANUAL_DIRECTOR, NAT).into(), &nat),
+        ("nat with snat, floor", (MANUAL_SHARED_DIRECTOR, NAT).into(), &nat),
         ("nat with snat, onemac", (addr::VIP4, NAT).into(), &nat),
     ];
     let ends = ways.map(|(_, at, listener)| (at, listener));
@@ -76,7 +82,7 @@ fn requests(options: &Options) -> Result<()> {
     say!("{:<28}{:>24}{:>24}", "ns, and relative speed", "per request", "per new connection");
     let told = |ns: &[f64], straight: &[f64]| {
         let speed = median(straight.iter().zip(ns).map(|(straight, ns)| straight / ns).collect());
-        format!("{:.0}  {speed:.2}", median(ns.to_vec()))
+        format!("{:.0}  {speed:.3}", median(ns.to_vec()))
     };
     for ((name, ..), way) in ways.iter().zip(&all) {
         say!("{name:<28}{:>24}{:>24}", told(&way.open, &all[0].open), told(&way.new, &all[0].new));
@@ -85,20 +91,37 @@ fn requests(options: &Options) -> Result<()> {
 }
 
 /// Turns a machine into a director with a minimal ruleset: one server, no slices, no lease, and no connection tracking
-/// for `direct`.
-fn set_up_manual_director(director: &RealServer, server: &RealServer) -> Result<()> {
+/// for `direct`. With `is_shared`, it also does the least that one of several active directors has to do: it applies the
+/// rules from [`floor`], and remembers the server of each `direct` connection.
+fn set_up_manual_director(
+    director: &RealServer,
+    address: Ipv4Addr,
+    server: &RealServer,
+    is_shared: bool,
+) -> Result<()> {
     let (own, mac, to) = (director.mac(), server.mac(), server.v4());
+    let forward = format!("ether daddr set {mac} ether saddr set {own} fwd to eth0");
+    let direct = if is_shared {
+        let set = "set connections { type ipv4_addr . inet_service; size 65536; flags dynamic; timeout 1m; }";
+        let remember = "update @connections { ip saddr . tcp sport }";
+        let accept = format!("tcp dport {DIRECT} {remember} {forward}; {}", floor::deliver(&own));
+        floor::table(&own, &[format!("ip daddr {address}")], set, &accept)
+    } else {
+        format!(
+            "table netdev by_hand {{
+                chain in {{ type filter hook ingress device eth0 priority 0; ip daddr {address} tcp dport {DIRECT} {forward}; }}
+            }}"
+        )
+    };
     let rules = format!(
-        "table netdev by_hand {{
-            chain in {{ type filter hook ingress device eth0 priority 0;
-                ip daddr {MANUAL_DIRECTOR} tcp dport {DIRECT} ether daddr set {mac} ether saddr set {own} fwd to eth0; }}
-        }}
+        "{direct}
         table ip by_hand {{
-            chain in {{ type nat hook prerouting priority dstnat; ip daddr {MANUAL_DIRECTOR} tcp dport {NAT} dnat to {to}; }}
+            chain in {{ type nat hook prerouting priority dstnat; ip daddr {address} tcp dport {NAT} dnat to {to}; }}
             chain out {{ type nat hook postrouting priority srcnat; ct status dnat masquerade; }}
         }}"
     );
-    director.netns().ip(&format!("addr add {MANUAL_DIRECTOR}/32 dev eth0"))?;
+    server.netns().ip(&format!("addr add {address}/32 dev lo"))?;
+    director.netns().ip(&format!("addr add {address}/32 dev eth0"))?;
     director.netns().sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv4.conf.all.rp_filter", "2")])?;
     director.netns().run("nft", &[&rules]).map(drop)
 }

@@ -7,16 +7,20 @@ mod crowd;
 mod demo;
 mod failover;
 mod flood;
+mod floor;
 mod forward;
 mod handover;
 mod healing;
 mod health;
 mod hostile;
+mod idle;
 mod listing;
 mod pair;
 mod power_cut;
 mod queries;
 mod relay;
+mod reload;
+mod scale;
 mod size;
 mod slices;
 mod soak;
@@ -42,10 +46,13 @@ enum Command {
     Healing(healing::Options),
     Health(health::Options),
     Hostile(hostile::Options),
+    Idle(idle::Options),
     Listing(listing::Options),
     Pair(pair::Options),
     Queries(queries::Options),
     Relay(relay::Options),
+    Reload(reload::Options),
+    Scale(scale::Options),
     Size(size::Options),
     Slices(slices::Options),
     Soak(soak::Options),
@@ -73,10 +80,13 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Healing(options) => healing::run(options).map(success),
         Command::Health(options) => health::run(options).map(success),
         Command::Hostile(options) => hostile::run(options),
+        Command::Idle(options) => idle::run(options).map(success),
         Command::Listing(options) => listing::run(options).map(success),
         Command::Pair(options) => pair::run(options).map(success),
         Command::Queries(options) => queries::run(options).map(success),
         Command::Relay(options) => relay::run(options).map(success),
+        Command::Reload(options) => reload::run(options).map(success),
+        Command::Scale(options) => scale::run(options).map(success),
         Command::Size(options) => size::run(options).map(success),
         Command::Slices(options) => slices::run(options).map(success),
         Command::Soak(options) => soak::run(options),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use onemac_test_env::keepalived::{Forwarder, ForwardingMethod, Keepalived};
+use onemac_test_env::Vrrp;
 use onemac_test_env::pair::Scenario;
 use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
@@ -48,14 +48,7 @@ fn outage(scenario: Scenario, use_keepalived: bool, observed: Duration) -> Resul
     scenario.prepare(&lab)?;
     lab.start_nameservers()?;
     let _keepalived = match use_keepalived {
-        true => {
-            let keepalived = Keepalived {
-                adverts: Duration::from_secs(1),
-                method: ForwardingMethod::Direct,
-                forwarder: Forwarder::Nothing,
-            };
-            keepalived.start(lab.hosts(), &[], [("udp", 53), ("tcp", 53)])?
-        }
+        true => Vrrp::every(1000).start(lab.hosts())?,
         false => lab.start_agents().and_then(|()| lab.wait_settled()).map(|_| Vec::new())?,
     };
     sleep(WARM_UP);

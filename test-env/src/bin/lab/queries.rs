@@ -1,12 +1,10 @@
 //! Measures the agent's overhead for a DNS server: the query rate at the VIP and at the host's own address, with and
 //! without an agent. It also measures conntrack alone, because an agent that tracks connections enables conntrack for
-//! the whole host.
+//! the whole host, and conntrack with the least rules that a shared MAC address needs.
 //!
 //! Run it with `test-env/bench/queries`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::thread::sleep;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::Args;
@@ -15,14 +13,16 @@ use onemac_test_env::{Lab, Plan, addr, median};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
+use crate::floor;
+
 /// Measures a DNS server's query rate with and without an agent, at the VIP and at the host's own address.
 #[derive(Args)]
 pub struct Options {
     /// Number of rounds.
-    #[arg(long, value_name = "N", default_value_t = 11, default_value_if("quick", "true", "1"))]
+    #[arg(long, value_name = "N", default_value_t = 21, default_value_if("quick", "true", "1"))]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
-    /// Smoke test: one round of one second.
+    /// Smoke test: one round.
     #[arg(long)]
     quick: bool,
     /// Use `track: never`, which turns conntrack off.
@@ -43,6 +43,8 @@ struct Rates {
     ratio: f64,
     /// The same ratio with only conntrack enabled instead of the agent.
     ratio_of_conntrack: f64,
+    /// The same ratio with conntrack and the minimal rules from [`floor`].
+    ratio_of_floor: f64,
 }
 
 /// What is enabled on the host during a measurement.
@@ -50,6 +52,7 @@ struct Rates {
 enum Setup {
     Nothing,
     Conntrack,
+    Floor,
     Agent,
 }
 
@@ -58,7 +61,6 @@ const CONNTRACK: &str = "table inet control { chain unused { ct state new; }; }"
 
 pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
-    let span = Duration::from_secs(if options.quick { 1 } else { 3 });
     // Use the same host for all measurements, because two identically built hosts differ by up to 5%.
     let mut plan = Plan::hosts(1);
     if options.untracked {
@@ -70,38 +72,50 @@ pub fn run(options: Options) -> Result<()> {
     let all: Vec<IpAddr> = servers.iter().flat_map(|(_, (v4, v6))| [(*v4).into(), (*v6).into()]).collect();
     host.start_nameserver_at(&all)?;
     addresses(&lab, "add", "nodad")?;
-    let mut order = [Setup::Conntrack, Setup::Nothing, Setup::Agent];
+    // A hardware switch floods frames for free, but this bridge would spend the machine's CPU time on the copy.
+    lab.switch().netns().ip("link set lan type bridge_slave flood off")?;
+    let vips = [format!("ip daddr {}", addr::VIP4), format!("ip6 daddr {}", addr::VIP6)];
+    let minimal = floor::table(&host.mac(), &vips, "", &floor::deliver(&host.mac())) + CONNTRACK;
+    Dnsperf::start(&lab, 1000)?.stop()?;
+    let mut order = [Setup::Nothing, Setup::Conntrack, Setup::Floor, Setup::Agent];
     // Rates, indexed by address and then by `Setup`.
-    let mut rates = [const { [const { Vec::new() }; 3] }; 2];
+    let mut rates = [const { [const { Vec::new() }; 4] }; 2];
     for run in 0..options.runs.into() {
         progress::set_stage("round", run + 1, options.runs.into());
         for with in order {
             serve(&lab, with == Setup::Agent)?;
-            let control = |rules| (with == Setup::Conntrack).then(|| host.netns().run("nft", &[rules]));
-            control(CONNTRACK).transpose()?;
+            let rules = match with {
+                Setup::Conntrack => Some(CONNTRACK),
+                Setup::Floor => Some(minimal.as_str()),
+                Setup::Nothing | Setup::Agent => None,
+            };
+            rules.map(|rules| host.netns().run("nft", &[rules])).transpose()?;
             for ((_, addresses), rates) in servers.iter().zip(&mut rates) {
-                rates[with as usize].push(rate(&lab, *addresses, span)?);
+                rates[with as usize].push(rate(&lab, *addresses)?);
             }
-            control("delete table inet control").transpose()?;
+            rules.map(|_| host.netns().run("nft", &["flush ruleset"])).transpose()?;
         }
         // Start each round with the setting that the previous round ended with.
         order.reverse();
     }
-    for ((address, _), [without, tracked, with]) in servers.iter().zip(rates) {
+    for ((address, _), [without, tracked, floor, with]) in servers.iter().zip(rates) {
         let ratio_of =
             |rates: &[f64]| median(rates.iter().zip(&without).map(|(rate, bare)| rate / bare).collect());
-        let (ratio, ratio_of_conntrack) = (ratio_of(&with), ratio_of(&tracked));
+        let [ratio, ratio_of_conntrack, ratio_of_floor] =
+            [&with, &tracked, &floor].map(|rates| ratio_of(rates));
         let (without_agent, with_agent) = (median(without), median(with));
-        let rates = Rates { address, without_agent, with_agent, ratio, ratio_of_conntrack };
+        let rates = Rates { address, without_agent, with_agent, ratio, ratio_of_conntrack, ratio_of_floor };
         match options.json {
             true => say!("{}", serde_json::to_string(&rates)?),
             false => say!(
-                "{:<8} {:>7.0} queries/s without an agent, {:>7.0} with one (ratio {:.3}; with conntrack alone {:.3})",
+                "{:<8} {:>7.0} queries/s without an agent, {:>7.0} with one (ratio {:.3}; with conntrack alone {:.3}; \
+                 with conntrack and minimal rules {:.3})",
                 rates.address,
                 rates.without_agent,
                 rates.with_agent,
                 rates.ratio,
-                rates.ratio_of_conntrack
+                rates.ratio_of_conntrack,
+                rates.ratio_of_floor
             ),
         }
     }
@@ -111,7 +125,8 @@ pub fn run(options: Options) -> Result<()> {
 /// Assigns the VIPs to the host, either through a single agent or directly.
 fn serve(lab: &Lab, with_agent: bool) -> Result<()> {
     let host = lab.host(1);
-    match (host.agent_is_running(), with_agent) {
+    let was_running = host.agent_is_running();
+    match (was_running, with_agent) {
         (false, true) => {
             addresses(lab, "del", "")?;
             lab.start_agents()?;
@@ -126,6 +141,9 @@ fn serve(lab: &Lab, with_agent: bool) -> Result<()> {
         }
         _ => {}
     }
+    if with_agent == was_running {
+        return Ok(());
+    }
     // The router may have cached a different MAC address.
     lab.router().ip("neigh flush dev eth0")?;
     // Warm up first, because a burst loses its first packets while neighbours are still being resolved.
@@ -138,10 +156,10 @@ fn addresses(lab: &Lab, action: &str, flag: &str) -> Result<()> {
     lab.host(1).netns().ip(&batch).map(drop)
 }
 
-fn rate(lab: &Lab, servers: (Ipv4Addr, Ipv6Addr), span: Duration) -> Result<f64> {
-    let load = Dnsperf::start_unthrottled_at(lab, servers)?;
-    sleep(span);
-    let rate = load.stop()?.per_second()?;
+fn rate(lab: &Lab, servers: (Ipv4Addr, Ipv6Addr)) -> Result<f64> {
+    // The load continues for just over a second after the request to stop. Many short rounds cancel out changes in the
+    // machine's speed better than a few long ones.
+    let rate = Dnsperf::start_unthrottled_at(lab, servers)?.stop()?.per_second()?;
     ensure!(rate > 0.0, "no replies from {servers:?}");
     Ok(rate)
 }

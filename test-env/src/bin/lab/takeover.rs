@@ -9,27 +9,40 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Args;
 use onemac_test_env::faults::BusyLoops;
-use onemac_test_env::keepalived::{Forwarder, ForwardingMethod, Keepalived};
 use onemac_test_env::numbered::{Clients, Load};
 use onemac_test_env::watch::{ProblemCounts, logged_since};
-use onemac_test_env::{Lab, Plan, Process, addr};
+use onemac_test_env::{Lab, Plan, Process, Vrrp, addr};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
 use crate::power_cut::{QUERY_LOAD, cut_power};
 
+const BFD_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The high-availability software that manages the VIP.
 #[derive(Clone, Copy)]
 enum Setup {
-    /// One host holds the VIP and sends VRRP advertisements at this interval, in milliseconds.
-    Keepalived(u32),
+    /// One host holds the VIP and sends VRRP advertisements at this interval, in milliseconds. The second value is the
+    /// interval of BFD, if it is used.
+    Keepalived(u32, Option<u32>),
     /// Both hosts hold the VIP. The values are the heartbeat interval and the lease in milliseconds, or `None` for the
     /// defaults.
     Onemac(Option<(u32, u32)>),
 }
 
-const SETUPS: [Setup; 4] =
-    [Setup::Keepalived(1000), Setup::Keepalived(100), Setup::Onemac(None), Setup::Onemac(Some((50, 250)))];
+/// 10 ms is the shortest interval that VRRP and keepalived's BFD support, and onemac's shortest heartbeat.
+const SETUPS: [Setup; 10] = [
+    Setup::Keepalived(1000, None),
+    Setup::Keepalived(1000, Some(10)),
+    Setup::Keepalived(100, None),
+    Setup::Keepalived(100, Some(10)),
+    Setup::Keepalived(10, None),
+    Setup::Onemac(None),
+    Setup::Onemac(Some((50, 250))),
+    Setup::Onemac(Some((25, 150))),
+    Setup::Onemac(Some((20, 100))),
+    Setup::Onemac(Some((10, 50))),
+];
 
 /// Compares onemac with keepalived on two hosts: outage after a power failure, and false failovers under CPU load.
 #[derive(Args)]
@@ -109,7 +122,8 @@ fn timing(text: &str) -> Result<(u32, u32)> {
 impl Setup {
     fn name(self) -> String {
         match self {
-            Self::Keepalived(adverts) => format!("keepalived, adverts every {adverts} ms"),
+            Self::Keepalived(adverts, None) => format!("keepalived, adverts every {adverts} ms"),
+            Self::Keepalived(adverts, Some(bfd)) => format!("keepalived, {adverts} ms, BFD {bfd} ms"),
             Self::Onemac(None) => "onemac, default timing".into(),
             Self::Onemac(Some((heartbeat, lease))) => format!("onemac, {heartbeat} ms, lease {lease} ms"),
         }
@@ -126,11 +140,8 @@ impl Setup {
         let lab = Lab::build(&plan)?;
         lab.start_responders()?;
         let programs = match self {
-            Self::Keepalived(adverts) => {
-                let adverts = Duration::from_millis(adverts.into());
-                let keepalived =
-                    Keepalived { adverts, method: ForwardingMethod::Direct, forwarder: Forwarder::Nothing };
-                keepalived.start(lab.hosts(), &[], [("udp", 7007), ("tcp", 7008)])?
+            Self::Keepalived(adverts, bfd_ms) => {
+                Vrrp { bfd_ms, ..Vrrp::every(adverts) }.start(lab.hosts())?
             }
             Self::Onemac(_) => {
                 lab.start_agents()?;
@@ -146,7 +157,7 @@ impl Setup {
         let mut count = 0;
         for host in lab.hosts() {
             match self {
-                Self::Keepalived(_) => {
+                Self::Keepalived(..) => {
                     let log = fs::read_to_string(host.dir().join("keepalived/log"))?;
                     count += log.matches("Entering MASTER STATE").count();
                 }
@@ -176,7 +187,17 @@ impl Measurements {
 /// Cuts the power of the first host, which holds the VIP under keepalived. Returns the outage in milliseconds.
 fn cut(keeper: Setup) -> Result<u128> {
     let (lab, _programs) = keeper.start()?;
-    Ok(cut_power(&lab, lab.host(1), QUERY_LOAD, || Ok(()))?.as_millis())
+    let wait_for_bfd = || match keeper {
+        Setup::Keepalived(_, Some(_)) => {
+            lab.wait_until("BFD is up", BFD_TIMEOUT, || is_bfd_up(&lab)).map(drop)
+        }
+        _ => Ok(()),
+    };
+    Ok(cut_power(&lab, lab.host(1), QUERY_LOAD, wait_for_bfd)?.as_millis())
+}
+
+fn is_bfd_up(lab: &Lab) -> Result<bool> {
+    Ok(fs::read_to_string(lab.host(2).dir().join("keepalived/log"))?.contains("Entering Up state"))
 }
 
 /// Runs all setups at once alongside busy loops, without any host failure. Returns the number of takeovers, lost

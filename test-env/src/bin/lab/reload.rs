@@ -1,0 +1,70 @@
+//! Measures how long `onemac apply` takes to add a service to a pair, and what that costs the clients of an unchanged
+//! service.
+//!
+//! Run it with `test-env/bench/reload`.
+
+use std::fs;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use onemac_test_env::numbered::{Clients, Load};
+use onemac_test_env::{Lab, Plan};
+use onemac_testkit::{progress, say};
+
+const LOAD: Load = Load { v4: 50, v6: 50, interval: Duration::from_millis(100) };
+const TARGET: Duration = Duration::from_secs(1);
+/// Numbers of services after the change, and of slices. The last two are the largest without a warning from `check`.
+const SIZES: [(u16, u32); 4] = [(4, 1024), (32, 1024), (64, 1024), (16, 4096)];
+
+/// Adds a service to pairs of several sizes while clients use another service.
+#[derive(Args)]
+pub struct Options {
+    /// Smoke test: only the smallest size, and no target checked.
+    #[arg(long)]
+    quick: bool,
+}
+
+pub fn run(options: Options) -> Result<()> {
+    let _line = progress::show();
+    let mut missed = false;
+    for &(services, slices) in if options.quick { &SIZES[..1] } else { &SIZES } {
+        let mut plan = Plan::hosts(2);
+        (plan.config.slices, plan.config.more) = (slices, services_section(services - 1));
+        let lab = Lab::build(&plan)?;
+        lab.start_responders()?;
+        lab.start_agents()?;
+        lab.wait_settled()?;
+        plan.config.more = services_section(services);
+        let file = lab.dir().join("new.yaml");
+        fs::write(&file, plan.config.to_string())?;
+        let clients = Clients::start(lab.clients(), LOAD)?;
+        sleep(Duration::from_secs(3));
+
+        let began = Instant::now();
+        let applied = lab.host(1).onemac(&["apply", &file.to_string_lossy()])?;
+        let took = began.elapsed();
+        ensure!(applied.code == 0, "{applied:?}");
+        lab.wait_settled()?;
+        sleep(Duration::from_secs(2));
+
+        let results = clients.stop()?;
+        results.ensure_no_duplicates("while a service was added")?;
+        say!(
+            "service {services} with {slices} slices: added in {} ms; an unchanged service lost {} of {} queries",
+            took.as_millis(),
+            results.lost(),
+            results.sent()
+        );
+        missed |= took > TARGET || results.lost() > 0;
+    }
+    ensure!(!missed || options.quick, "the target is under {TARGET:?} with no query lost, and it was missed");
+    Ok(())
+}
+
+fn services_section(count: u16) -> String {
+    let other = |n| format!("  - {{ name: s{n}, ports: [{}] }}\n", 10_000 + n);
+    let others: String = (1..count).map(other).collect();
+    format!("services:\n  - {{ name: clients, ports: [7007], protocols: [udp, tcp] }}\n{others}")
+}

@@ -1,0 +1,38 @@
+//! Stops a single thread of a process, to emulate a system call that does not return.
+
+use std::fs;
+
+use anyhow::{Result, bail};
+use nix::sys::ptrace;
+use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::unistd::Pid;
+
+/// A thread that stays stopped until this value is dropped.
+#[derive(Debug)]
+pub struct PausedThread(Pid);
+
+impl PausedThread {
+    /// Stops the thread of `process` that has this name.
+    ///
+    /// # Errors
+    /// Returns an error if there is no such thread or it cannot be traced.
+    pub fn new(process: Pid, name: &str) -> Result<Self> {
+        for task in fs::read_dir(format!("/proc/{process}/task"))? {
+            let task = task?;
+            if fs::read_to_string(task.path().join("comm")).is_ok_and(|comm| comm.trim() == name) {
+                let thread = Pid::from_raw(task.file_name().to_string_lossy().parse()?);
+                ptrace::seize(thread, ptrace::Options::empty())?;
+                ptrace::interrupt(thread)?;
+                waitpid(thread, Some(WaitPidFlag::__WALL))?;
+                return Ok(Self(thread));
+            }
+        }
+        bail!("process {process} has no thread named {name}")
+    }
+}
+
+impl Drop for PausedThread {
+    fn drop(&mut self) {
+        let _ = ptrace::detach(self.0, None);
+    }
+}

@@ -1,0 +1,77 @@
+//! Hosts that share the VIP through Debian's keepalived and serve the clients themselves, to compare onemac with.
+
+use anyhow::{Result, ensure};
+
+use crate::host::Host;
+use crate::keepalived::{TIMEOUT, holds_vip, launch};
+use crate::process::Process;
+use crate::topology::addr;
+use crate::wait::poll_until;
+
+/// Settings for keepalived. The first host has the highest priority.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Vrrp {
+    /// Interval between the active host's advertisements, in milliseconds.
+    pub adverts_ms: u32,
+    /// If set, the first two hosts run BFD at this interval, in milliseconds, and the second one raises its priority
+    /// when the session goes down.
+    pub bfd_ms: Option<u32>,
+    /// Whether the second host is active for another address, so that both hosts send and receive advertisements.
+    pub both_active: bool,
+    /// Whether the active host gets the IPv6 VIP too.
+    pub dual_stack: bool,
+}
+
+impl Vrrp {
+    /// Returns the settings for plain VRRP with this advertisement interval.
+    #[must_use]
+    pub fn every(adverts_ms: u32) -> Self {
+        Self { adverts_ms, ..Self::default() }
+    }
+
+    /// Starts keepalived on all hosts, and returns once only the first host holds the VIP.
+    ///
+    /// # Errors
+    /// Returns an error if keepalived cannot be started or elects another host.
+    pub fn start(self, hosts: &[Host]) -> Result<Vec<Process>> {
+        let start = |(index, host)| launch(host, "--vrrp", &self.config(hosts, index));
+        let started = hosts.iter().enumerate().map(start).collect::<Result<Vec<_>>>()?;
+        let elected = poll_until(TIMEOUT, || {
+            let holders = hosts.iter().map(holds_vip).collect::<Result<Vec<_>>>()?;
+            Ok(holders[0] && !holders[1..].contains(&true))
+        });
+        ensure!(elected.is_ok(), "keepalived does not work; its log ends:\n{}", started[0].log_tail(20));
+        Ok(started)
+    }
+
+    /// Returns the configuration of one host. Only VRRP version 3 supports intervals below one second.
+    fn config(self, hosts: &[Host], index: usize) -> String {
+        let instance = |id: u8, preferred: usize, address: &str, more: &str| {
+            let priority = if index == preferred { 150 } else { 100 };
+            format!(
+                "vrrp_instance vip{id} {{\n state BACKUP\n interface eth0\n virtual_router_id {id}\n priority {priority}\n \
+                 advert_int {}\n virtual_ipaddress {{\n {address}/32\n }}\n{more}}}\n",
+                f64::from(self.adverts_ms) / 1e3
+            )
+        };
+        let (mut text, mut more) = (String::from("global_defs {\n vrrp_version 3\n}\n"), String::new());
+        if let Some(ms) = self.bfd_ms.filter(|_| index < 2) {
+            let peer = hosts[1 - index].v4();
+            text += &format!(
+                "bfd_instance peer {{\n neighbor_ip {peer}\n min_rx {ms}\n min_tx {ms}\n multiplier 3\n}}\n"
+            );
+            more += &format!(
+                " track_bfd {{\n peer weight {}\n }}\n",
+                if index == 0 { "1" } else { "154 reverse" }
+            );
+        }
+        if self.dual_stack {
+            more += &format!(" virtual_ipaddress_excluded {{\n {}/128\n }}\n", addr::VIP6);
+        }
+        text += &instance(53, 0, &addr::VIP4.to_string(), &more);
+        if self.both_active {
+            text += &instance(54, 1, "192.0.2.54", "");
+        }
+        text
+    }
+}
