@@ -14,6 +14,7 @@ use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
 
 const LOAD: Load = Load { v4: 50, v6: 50, interval: Duration::from_millis(100) };
+const TIMEOUT: Duration = Duration::from_secs(60);
 const TARGET: Duration = Duration::from_secs(1);
 /// Numbers of services after the change, and of slices. The last two are the largest without a warning from `check`.
 const SIZES: [(u16, u32); 4] = [(4, 1024), (32, 1024), (64, 1024), (16, 4096)];
@@ -39,6 +40,10 @@ pub fn run(options: Options) -> Result<()> {
         plan.config.more = services_section(services);
         let file = lab.dir().join("new.yaml");
         fs::write(&file, plan.config.to_string())?;
+        // A host reports its slices before its kernel has them, so queries that are sent too early would be lost.
+        let (warm_up, started) = (Clients::start(lab.clients(), LOAD)?, Instant::now());
+        lab.wait_until("every client is served", TIMEOUT, || Ok(warm_up.all_answered_since(started)))?;
+        warm_up.stop()?;
         let clients = Clients::start(lab.clients(), LOAD)?;
         sleep(Duration::from_secs(3));
 
