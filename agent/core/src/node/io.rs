@@ -13,7 +13,7 @@ use crate::report::{Claims, Extras, ReceivedReport, Report, ReportExtension, Ser
 use crate::slice_states::SliceStates;
 use crate::time::Time;
 
-/// An input to the state machine.
+/// An input to the state machine. Recordings store the position of a variant, so add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
     /// Time has passed.
@@ -110,8 +110,6 @@ pub enum Input {
         /// The slices for which the list contains all of that host's connections.
         slices: Claims,
     },
-    /// The kernel has been set up for the config of an [`Action::ConfigApplied`].
-    ConfigInstalled,
     /// The MAC address of the service interface, to which other hosts relay packets.
     Mac([u8; 6]),
     /// The service interface has received frames from other machines since this input was last given. Once per
@@ -155,6 +153,8 @@ pub enum Input {
         extras: Extras,
     },
     // Recordings identify inputs by their position in this enum, so add new variants at the end.
+    /// The kernel has been set up for the config of an [`Action::ConfigApplied`].
+    ConfigInstalled,
 }
 
 /// An action for the caller. Actions must be carried out in the order in which they are returned.
