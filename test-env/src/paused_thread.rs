@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use nix::sys::ptrace;
-use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
 /// A thread that stays stopped until this value is dropped.
@@ -23,7 +23,8 @@ impl PausedThread {
                 let thread = Pid::from_raw(task.file_name().to_string_lossy().parse()?);
                 ptrace::seize(thread, ptrace::Options::empty())?;
                 ptrace::interrupt(thread)?;
-                waitpid(thread, Some(WaitPidFlag::__WALL))?;
+                let status = waitpid(thread, Some(WaitPidFlag::__WALL))?;
+                ensure!(matches!(status, WaitStatus::PtraceEvent(..)), "{name}: {status:?}");
                 return Ok(Self(thread));
             }
         }
