@@ -125,8 +125,7 @@ pub fn run(options: Options) -> Result<()> {
 /// Assigns the VIPs to the host, either through a single agent or directly.
 fn serve(lab: &Lab, with_agent: bool) -> Result<()> {
     let host = lab.host(1);
-    let was_running = host.agent_is_running();
-    match (was_running, with_agent) {
+    match (host.agent_is_running(), with_agent) {
         (false, true) => {
             addresses(lab, "del", "")?;
             lab.start_agents()?;
@@ -139,10 +138,7 @@ fn serve(lab: &Lab, with_agent: bool) -> Result<()> {
             ensure!(cleaned.code == 0, "{cleaned:?}");
             addresses(lab, "add", "nodad")?;
         }
-        _ => {}
-    }
-    if with_agent == was_running {
-        return Ok(());
+        _ => return Ok(()),
     }
     // The router may have cached a different MAC address.
     lab.router().ip("neigh flush dev eth0")?;
