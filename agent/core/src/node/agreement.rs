@@ -186,14 +186,17 @@ impl Node {
         self.view_covers_serving_peers(view).then_some(view.id)
     }
 
-    /// Returns whether our view counts as a vote, which requires it to contain every live peer that may hold slices.
+    /// Returns whether our view counts as a vote, which requires it to contain every live host that may hold slices.
+    ///
+    /// That includes hosts that our config does not list. A peer that has only just started may not have heard from them.
     pub(super) fn view_covers_serving_peers(&self, view: &View) -> bool {
         let outside = |(name, peer): (&String, &super::Peer)| {
             peer.alive
                 && peer.report.serving_role() == ServingRole::Serving
                 && !view.members.contains_key(name)
         };
-        !self.membership.peers.iter().any(outside) || self.is_rule_disabled(Broken::AlwaysVote)
+        !self.membership.peers.iter().any(outside) && !self.unlisted_hosts_serve()
+            || self.is_rule_disabled(Broken::AlwaysVote)
     }
 }
 
