@@ -152,7 +152,6 @@ pub enum Input {
         /// The new values.
         extras: Extras,
     },
-    // Recordings identify inputs by their position in this enum, so add new variants at the end.
     /// The kernel has been set up for the config of an [`Action::ConfigApplied`].
     ConfigInstalled,
 }

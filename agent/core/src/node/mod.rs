@@ -287,8 +287,8 @@ impl Node {
             Input::ServingWithOtherSecret { host } => {
                 self.secrets.serving.insert(host, now);
             }
-            Input::OtherVersion { host, stamp, part, newer } => {
-                self.handle_other_version(now, host, stamp, part, newer);
+            Input::OtherVersion { host, part, newer, .. } => {
+                self.handle_other_version(now, host, part, newer);
             }
             Input::Link { up } => self.handle_link_change(now, up),
             Input::Leave => self.leave(now, Cause::Requested),

@@ -18,15 +18,13 @@ use core::time::Duration;
 use serde::Serialize;
 
 use super::{Node, Phase};
-use crate::report::{ServingRole, Stamp};
+use crate::report::ServingRole;
 use crate::time::Time;
 
 /// A host that uses a different protocol version.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct OtherVersionPeer {
-    /// The stamp of its last report. Only later reports are accepted.
-    stamp: Stamp,
-    /// When that report arrived, or `None` once it has expired.
+    /// When its last report arrived, or `None` once it has expired.
     pub heard: Option<Time>,
     part: ServingRole,
     newer: bool,
@@ -39,7 +37,7 @@ pub(super) struct OtherVersions {
 }
 
 impl OtherVersions {
-    /// Clears the arrival time of expired reports, but keeps their stamps.
+    /// Clears the arrival time of expired reports.
     pub(super) fn expire(&mut self, now: Time, expiry: Duration) {
         for peer in self.peers.values_mut() {
             peer.heard = peer.heard.filter(|&heard| now.since(heard) < expiry);
@@ -69,23 +67,11 @@ impl OtherVersions {
 }
 
 impl Node {
-    /// Processes a report that uses a different protocol version.
-    pub(super) fn handle_other_version(
-        &mut self,
-        now: Time,
-        host: String,
-        stamp: Stamp,
-        part: ServingRole,
-        newer: bool,
-    ) {
-        let known = self.other_versions.peers.get(&host);
-        if host == self.me
-            || !self.cluster.hosts.contains_key(&host)
-            || known.is_some_and(|known| known.stamp >= stamp)
-        {
-            return;
+    /// Processes a report that uses a different protocol version. The caller has already discarded replays.
+    pub(super) fn handle_other_version(&mut self, now: Time, host: String, part: ServingRole, newer: bool) {
+        if host != self.me && self.cluster.hosts.contains_key(&host) {
+            self.other_versions.peers.insert(host, OtherVersionPeer { heard: Some(now), part, newer });
         }
-        self.other_versions.peers.insert(host, OtherVersionPeer { stamp, heard: Some(now), part, newer });
     }
 
     /// Prevents a leaving host without slices from serving as a last resort, because hosts with a different version do

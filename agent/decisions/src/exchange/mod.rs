@@ -396,7 +396,7 @@ impl Exchange {
         let us = (self.me.as_str(), self.run);
         let peer = peer_mut(&mut self.peers, host)?;
         if header.version != self.version {
-            return handle_other_version(peer, now, via, &header, self.version);
+            return self.handle_other_version(now, via, &header);
         }
         let (&kind, rest) = rest.split_first()?;
         if header.stamp.incarnation < peer.newest.incarnation && via != Via::AntiEntropy {
@@ -429,6 +429,26 @@ impl Exchange {
         self.unicasts_left -= unicasts.len();
         let additions = report.as_ref().and_then(|_| self.peers.get_mut(header.host)?.take_new_additions());
         Some(Received { additions, message: report.map(Message::Report), unicasts })
+    }
+
+    /// Records a message with a different protocol version, of which only the header can be decoded.
+    fn handle_other_version(&mut self, now: Time, via: Via<'_>, header: &Header<'_>) -> Option<Received> {
+        let Header { version, part, stamp, host } = *header;
+        let is_silent = !self.is_recent(now, self.peers.get(host)?.last_received());
+        let peer = self.peers.get_mut(host)?;
+        // If the host has restarted after its clock jumped backwards, it cannot read our request to use later stamps.
+        // Its own datagrams show that it is running, because the socket rejects replayed ones.
+        let has_restarted = is_silent && via == Via::Datagram(host);
+        if stamp <= peer.newest && !has_restarted || via == Via::AntiEntropy {
+            return None;
+        }
+        peer.newest = stamp;
+        peer.record_received(now, host, via);
+        // Discard the host's earlier messages in our version.
+        (peer.proven, peer.heartbeat, peer.delivered) = (false, None, true);
+        peer.missing.clear();
+        let message = Message::OtherVersion { host: host.into(), stamp, part, newer: version > self.version };
+        Some(Received { message: Some(message), ..Received::default() })
     }
 
     /// Relays a message from `sender` to the hosts that `sender` cannot reach.
@@ -525,27 +545,6 @@ fn peer_mut<'a>(peers: &'a mut BTreeMap<String, Peer>, host: &str) -> Option<&'a
         peers.insert(host.into(), Peer::new(host));
     }
     peers.get_mut(host)
-}
-
-/// Records a message with a different protocol version, of which only the header can be decoded.
-fn handle_other_version(
-    peer: &mut Peer,
-    now: Time,
-    via: Via<'_>,
-    header: &Header<'_>,
-    ours: u8,
-) -> Option<Received> {
-    let Header { version, part, stamp, host } = *header;
-    if stamp <= peer.newest || via == Via::AntiEntropy {
-        return None;
-    }
-    peer.newest = stamp;
-    peer.record_received(now, host, via);
-    // Discard the host's earlier messages in our version.
-    (peer.proven, peer.heartbeat, peer.delivered) = (false, None, true);
-    peer.missing.clear();
-    let message = Message::OtherVersion { host: host.into(), stamp, part, newer: version > ours };
-    Some(Received { message: Some(message), ..Received::default() })
 }
 
 /// Adds a body fragment. Returns `None` if the body is still incomplete, and otherwise `Some(false)`, because a

@@ -436,6 +436,29 @@ fn header_is_readable_across_protocol_versions() {
     assert_eq!(net.hosts[1].unicast_targets(at(net.now)), ["h0"]);
 }
 
+/// Anyone can record frames and gossip and replay them. Only a host's own datagrams are known to be new.
+#[test]
+fn earlier_stamp_of_another_version_counts_only_in_a_datagram_from_a_silent_host() {
+    let message = |incarnation| {
+        let stamp = Stamp { incarnation, seq: 7 };
+        Header { version: 2, part: ServingRole::Serving, stamp, host: "h0" }.write()
+    };
+    for (via, silent_ms, counts) in [
+        (Via::Datagram("h0"), 2000, true),
+        (Via::Datagram("h0"), 0, false),
+        (Via::Datagram("h2"), 2000, false),
+        (Via::Frame, 2000, false),
+        (Via::AntiEntropy, 2000, false),
+    ] {
+        for incarnation in [4, 5] {
+            let mut net = Net::new(2);
+            assert!(net.hosts[1].receive(at(1000), Via::Frame, &message(5)).is_some());
+            let received = net.hosts[1].receive(at(1000 + silent_ms), via, &message(incarnation));
+            assert_eq!(received.is_some(), counts, "{via:?} after {silent_ms} ms");
+        }
+    }
+}
+
 #[test]
 fn ignores_malformed_messages() {
     let mut net = Net::new(2);

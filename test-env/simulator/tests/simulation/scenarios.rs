@@ -212,3 +212,40 @@ fn cluster_of_256_hosts_fails_over_within_three_seconds() {
     assert_eq!(world.run(died + 3000 * MS, is_converged), Ok(true), "no agreement in time");
     println!("agreed {} ms after the death", (world.now - died) / MS);
 }
+
+/// Host ns0 has another protocol version and restarts with earlier stamps. Host ns1 must still hear that it is serving.
+#[test]
+fn hears_another_version_whose_clock_jumped_backwards() {
+    let plan = [
+        at(333, Fault::Upgrade { host: 0 }),
+        at(810, Fault::Kill { host: 0 }),
+        at(1046, Fault::Start { host: 0, incarnation: Incarnation::Earlier }),
+        at(1292, Fault::Unplug { host: 1, ms: 38, gossip_too: false }),
+    ];
+    assert_eq!(run(&Config::from_seed(96_009_190, None, None), &plan, false).violation, None);
+}
+
+/// Host ns2 serves alone with a configuration that lists every host. Host ns1, whose configuration lists only itself and
+/// ns3, waits for it. When ns3 starts, it hears from ns1 before it hears from ns2, so ns1 must not vote for their view.
+#[test]
+fn withholds_vote_while_an_unlisted_host_serves() {
+    let start = |ms, host| at(ms, Fault::Start { host, incarnation: Incarnation::Later });
+    let power_cut = |ms, host| at(ms, Fault::PowerCut { host });
+    let apply = |ms, host, config| at(ms, Fault::Apply { host, config });
+    let plan = [
+        power_cut(6689, 2),
+        apply(11_798, 1, 5),
+        start(11_990, 2),
+        power_cut(17_749, 3),
+        start(18_365, 3),
+        apply(20_506, 3, 4),
+        apply(23_017, 2, 2),
+        power_cut(23_235, 1),
+        power_cut(23_235, 2),
+        power_cut(23_235, 3),
+        start(25_459, 2),
+        start(25_621, 1),
+        start(32_335, 3),
+    ];
+    assert_eq!(run(&Config::from_seed(96_090_139, None, None), &plan, false).violation, None);
+}

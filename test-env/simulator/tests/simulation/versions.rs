@@ -89,23 +89,6 @@ fn leaving_host_yields_to_newer_version() {
     assert_eq!(world.accepted_slices(0).len(), 0);
 }
 
-/// Anyone can record gossip and frames and replay them.
-#[test]
-fn ignores_replayed_report_from_other_version() {
-    let mut world = converged_cluster(&serve());
-    world.kill(2);
-    advance(&mut world, 2000);
-    let incarnation = node(&world, 0).incarnation();
-    for (seq, part, ms) in
-        [(7, ServingRole::None, 2000), (6, ServingRole::Serving, 100), (7, ServingRole::Serving, 100)]
-    {
-        let stamp = Stamp { incarnation: 1, seq };
-        world.feed(0, Input::OtherVersion { host: name(2), stamp, part, newer: true });
-        advance(&mut world, ms);
-    }
-    assert_eq!(node(&world, 0).incarnation(), incarnation);
-}
-
 /// A host that is not in the configuration must not trigger a new incarnation.
 #[test]
 fn ignores_other_version_from_unconfigured_host() {

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use super::super::testing::{NOW, host, ms, peer, report, set};
 use super::*;
-use crate::report::{ReportExtension, Stamp};
+use crate::report::ReportExtension;
 
 fn leaves(node: &Node) -> Leave {
     match node.phase {
@@ -102,7 +102,7 @@ fn leaving_host_yields_to_hosts_with_other_protocol_version() {
         let mut node = busy(&["a"]);
         peer(&mut node, "a").alive = false;
         node.quorum.majority_heard = NOW - ms(5000);
-        node.handle_other_version(NOW, "a".into(), Stamp { incarnation: 2, seq: 1 }, part, true);
+        node.handle_other_version(NOW, "a".into(), part, true);
         node.step(NOW, false);
         assert_eq!(!node.handover.held["dns"].accepted.is_empty(), takes, "{part:?}");
     }

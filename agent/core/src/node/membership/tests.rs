@@ -294,7 +294,7 @@ fn stall_does_not_count_as_peer_silence() {
     {
         let mut node = host(&["a", "c"]);
         let before = NOW - ms(500);
-        node.handle_other_version(before, "c".into(), stamp(1, 1), ServingRole::None, false);
+        node.handle_other_version(before, "c".into(), ServingRole::None, false);
         node.phase = Phase::Joining { since: before };
         (node.isolation.last_frame, node.joining.candidate_since, node.next_heartbeat) =
             (before, Some(before), NOW);
@@ -396,7 +396,7 @@ fn hold_reasons_for_joining_host() {
         (
             "another version",
             1000,
-            |n| n.handle_other_version(NOW, "a".into(), stamp(1, 1), ServingRole::Serving, false),
+            |n| n.handle_other_version(NOW, "a".into(), ServingRole::Serving, false),
             Some(HoldReason::Version { hosts: names(&["a"]) }),
         ),
         ("one has not answered", 1739, |n| peer(n, "a").acked_seq = None, listening(&["a"])),
@@ -477,7 +477,7 @@ fn hold_reasons_for_joining_host() {
             "it has not been a candidate for an expiry beside another version",
             1740,
             |n| {
-                n.handle_other_version(NOW, "a".into(), stamp(1, 1), ServingRole::None, false);
+                n.handle_other_version(NOW, "a".into(), ServingRole::None, false);
                 n.joining.candidate_since = Some(NOW - ms(869));
             },
             listening(&[]),
@@ -486,7 +486,7 @@ fn hold_reasons_for_joining_host() {
             "it has",
             1740,
             |n| {
-                n.handle_other_version(NOW, "a".into(), stamp(1, 1), ServingRole::None, false);
+                n.handle_other_version(NOW, "a".into(), ServingRole::None, false);
                 n.joining.candidate_since = Some(NOW - ms(870));
             },
             None,
