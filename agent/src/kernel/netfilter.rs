@@ -4,6 +4,7 @@
 //! example with `nft flush ruleset`), it reinstalls everything. If that also fails, it fails closed by taking the
 //! macvlan interface down before reporting anything.
 
+mod inheritance;
 mod lease;
 mod thread_state;
 mod watch;

@@ -1,6 +1,6 @@
 //! The netfilter thread's record of the installed rules, and its request handling.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
@@ -10,11 +10,10 @@ use onemac_core::node::Sources;
 use onemac_core::time::Time;
 use onemac_rules::model::Ruleset;
 use onemac_rules::netlink::{Error, Netfilter as Rules};
-use onemac_rules::{
-    DesiredState, Forward, Lease, MAX_REMOTE_CONNECTIONS, Service, SliceState, Token, ruleset,
-};
+use onemac_rules::{DesiredState, Lease, MAX_REMOTE_CONNECTIONS, Service, SliceState, Token, ruleset};
 use tokio::sync::mpsc as async_mpsc;
 
+use super::inheritance::{inherit_routes, inherited, merge_forwards};
 use super::lease::{self, LeaseHandle};
 use super::watch::{Watch, unwatched};
 use super::{Committed, Leftover, Request, Routes, RulesState, Shared, Traces};
@@ -483,53 +482,10 @@ fn is_forward_superseded(queue: &VecDeque<Request>) -> bool {
     soon.any(|request| matches!(request, Request::Forward(_)))
 }
 
-/// Returns the `wanted` forwards, substituting the entry from `known` wherever the service and method match.
-fn merge_forwards(mut known: Vec<Forward>, wanted: &[Forward]) -> Vec<Forward> {
-    let same = |a: &Forward, b: &Forward| a.service == b.service && a.method == b.method;
-    let one = |wanted: &Forward| match known.iter().position(|known| same(known, wanted)) {
-        Some(place) => known.swap_remove(place),
-        None => wanted.clone(),
-    };
-    wanted.iter().map(one).collect()
-}
-
-/// Gives a service the routes that it had before or, if it is new, those of a service whose traffic it takes over.
-fn inherit_routes(before: &[Service], service: &mut Service, sources: Option<&BTreeSet<String>>) {
-    let mut names = [&service.name].into_iter().chain(sources.into_iter().flatten());
-    if let Some(former) = names.find_map(|name| before.iter().find(|s| s.name == *name)) {
-        service.routes.clone_from(&former.routes);
-    }
-}
-
-/// Returns a service's slice states after a configuration change. Mirrors `onemac_core::slice_states::inherit`.
-fn inherited(
-    before: &[Service],
-    service: &Service,
-    sources: Option<&BTreeSet<String>>,
-) -> BTreeMap<u32, SliceState> {
-    let of = |name: &String| before.iter().find(|s| s.name == *name);
-    let former = of(&service.name);
-    let Some(sources) = sources else { return former.map(|s| s.slices.clone()).unwrap_or_default() };
-    let others: Vec<&Service> = sources.iter().filter_map(of).collect();
-    match (former, &others[..]) {
-        (None, [one]) => {
-            let listed_no_more = |state: SliceState| match state {
-                SliceState::Successor => SliceState::Shared,
-                other => other,
-            };
-            one.slices.iter().map(|(slice, state)| (*slice, listed_no_more(*state))).collect()
-        }
-        _ if !service.tracked => BTreeMap::new(),
-        _ => {
-            let all = others.into_iter().chain(former).flat_map(|s| &s.slices);
-            let lived = all.filter(|(_, state)| **state != SliceState::Foreign);
-            lived.map(|(slice, _)| (*slice, SliceState::Moving)).collect()
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
     use onemac_rules::MacAddr;
 
