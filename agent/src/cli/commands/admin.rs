@@ -16,7 +16,7 @@ use crate::util::runtime::runtime;
 /// Interval between polls of the agent.
 const POLL: Duration = Duration::from_millis(500);
 
-/// Interval between polls while a configuration is being activated, which usually takes less than [`POLL`].
+/// Interval between the first polls while a configuration is being activated, which usually takes less than [`POLL`].
 const ACTIVATION_POLL: Duration = Duration::from_millis(50);
 
 /// Maximum time to wait for a restarted agent to respond.
@@ -55,7 +55,7 @@ pub fn reload(run_dir: &Path, force: bool, wait: bool) -> Result<()> {
 
 /// Waits until every live host has the configuration that this host has loaded.
 pub(super) fn wait_until_config_active(run_dir: &Path) -> Result<()> {
-    let mut progress = Progress::new();
+    let (mut progress, began) = (Progress::new(), Instant::now());
     loop {
         let status = inspect::status(run_dir)?;
         match &status.staged {
@@ -72,7 +72,7 @@ pub(super) fn wait_until_config_active(run_dir: &Path) -> Result<()> {
                 return Ok(());
             }
         }
-        sleep(ACTIVATION_POLL);
+        sleep(if began.elapsed() < POLL * 2 { ACTIVATION_POLL } else { POLL });
     }
 }
 
