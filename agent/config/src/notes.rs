@@ -71,7 +71,7 @@ impl ClusterConfig {
                 "`partition: majority` with two hosts cannot survive the loss of {first}, the first host by name: {second} has no \
                  quorum on its own and stops serving"
             ),
-            advice: "add a third host with `weight: 0` as a witness, or use `partition: serve`".into(),
+            advice: "add a third host with `weight: 0` as a witness and list the other two in the `hosts` of every service, or use `partition: serve`".into(),
         })
     }
 

@@ -74,6 +74,9 @@ impl EventLog {
             }
             (None, level) => match event {
                 // Brief waits occur on every start. If one persists, `settle` reports it with advice.
+                Event::Holding { why: HoldReason::Isolated } => {
+                    tracing::info!("this host is waiting for traffic from another machine before it serves")
+                }
                 Event::Holding { why } => tracing::info!("{}", hold_text(why).what),
                 _ if level == Level::Info => tracing::info!("{text}"),
                 _ => tracing::warn!("{text}"),

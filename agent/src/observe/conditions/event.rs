@@ -29,9 +29,12 @@ pub fn describe(event: &Event) -> (Level, String) {
         Event::HostDown { host, silent_ms } => {
             (Warn, format!("host {host} is down: no heartbeat for {silent_ms} ms"))
         }
-        Event::HostIsolated { host } => {
-            (Warn, format!("host {host} can no longer receive traffic and has released its slices"))
-        }
+        Event::HostIsolated { host } => (
+            Warn,
+            format!(
+                "host {host} has released its slices and is rejoining the cluster; its own log gives the reason"
+            ),
+        ),
         Event::ViewChanged { view, hosts } => {
             (Info, format!("cluster membership is now {} (view {view})", hosts.join(", ")))
         }
