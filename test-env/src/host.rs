@@ -472,6 +472,16 @@ impl Host {
         self.ports().iter().try_for_each(|port| Switch::new(self.switch.clone()).set_port(port, false))
     }
 
+    /// Makes the switch drop every frame from this host, on both networks at the same instant. The host keeps its carrier.
+    ///
+    /// # Errors
+    /// Returns an error if nft rejects the rule.
+    pub fn silence(&self) -> Result<()> {
+        let rule = format!("iifname {{ {} }} drop", self.ports().join(", "));
+        let chain = format!("chain prerouting {{ type filter hook prerouting priority 0; {rule}; }}");
+        self.switch.run("nft", &[&format!("table bridge silence {{ {chain}; }}")]).map(drop)
+    }
+
     /// Simulates a reboot after a power failure. The host comes up with fresh kernel state and an empty run directory,
     /// restarts its DNS server if it had one, and then starts its agent.
     ///

@@ -137,6 +137,8 @@ pub struct CpuUsage {
     pub ran: Duration,
     /// Time spent runnable but waiting for a CPU.
     pub waited: Duration,
+    /// Number of times it was scheduled.
+    pub wake_ups: u64,
 }
 
 impl CpuUsage {
@@ -146,15 +148,27 @@ impl CpuUsage {
     /// # Errors
     /// Returns an error if the process does not exist.
     pub fn for_process(pid: Pid) -> Result<Self> {
+        Self::for_threads(pid, None)
+    }
+
+    /// Like [`Self::for_process`], but counts only the threads with this name, if one is given.
+    ///
+    /// # Errors
+    /// Returns an error if the process does not exist.
+    pub fn for_threads(pid: Pid, name: Option<&str>) -> Result<Self> {
         let mut usage = CpuUsage::default();
         for task in fs::read_dir(format!("/proc/{pid}/task"))? {
+            let task = task?.path();
             // The thread may have exited in the meantime.
-            let Ok(text) = fs::read_to_string(task?.path().join("schedstat")) else { continue };
+            let read = |file| fs::read_to_string(task.join(file)).ok();
+            let is_wanted = name.is_none_or(|name| read("comm").is_some_and(|comm| comm.trim() == name));
+            let Some(text) = read("schedstat").filter(|_| is_wanted) else { continue };
             let mut fields = text.split_whitespace().map(str::parse::<u64>);
             let mut next =
                 || fields.next().context("schedstat is too short")?.context("schedstat has no number");
             usage.ran += Duration::from_nanos(next()?);
             usage.waited += Duration::from_nanos(next()?);
+            usage.wake_ups += next()?;
         }
         Ok(usage)
     }

@@ -6,13 +6,13 @@
 
 use std::fmt;
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::unistd::Pid;
 
+use crate::cgroup::Cgroup;
 use crate::lab::Lab;
 use crate::process::Process;
 
@@ -33,7 +33,7 @@ const PAGE: u64 = 4096;
 #[derive(Debug)]
 pub struct MemoryPressure {
     hogs: Vec<Process>,
-    group: PathBuf,
+    group: Cgroup,
     /// Human-readable description of the memory pressure.
     pub description: String,
 }
@@ -44,24 +44,10 @@ impl MemoryPressure {
     /// # Errors
     /// Returns an error if memory cgroups are unavailable or cannot be modified.
     pub fn start(lab: &Lab) -> Result<Self> {
-        let v1 = Path::new("/sys/fs/cgroup/memory");
-        let root = if v1.is_dir() { v1 } else { Path::new("/sys/fs/cgroup") };
-        let group = root.join(format!("{}memory", lab.prefix()));
-        if !v1.is_dir() {
-            let _ = fs::write(root.join("cgroup.subtree_control"), "+memory");
-        }
-        fs::create_dir(&group).with_context(|| format!("no memory cgroup at {}", group.display()))?;
+        let group = Cgroup::with_memory_limit(&format!("{}memory", lab.prefix()), LIMIT)?;
+        lab.hosts().iter().filter_map(|host| host.agent_pid()).try_for_each(|pid| group.add(pid))?;
         let swap = has_swap()?;
         let mut pressure = Self { hogs: Vec::new(), group, description: String::new() };
-        let limit = if v1.is_dir() { "memory.limit_in_bytes" } else { "memory.max" };
-        pressure.write(limit, LIMIT)?;
-        if v1.is_dir() {
-            // Also charge the agents' existing memory to the cgroup, both anonymous pages and mapped files.
-            let _ = pressure.write("memory.move_charge_at_immigrate", 3);
-        }
-        for pid in lab.hosts().iter().filter_map(|host| host.agent_pid()) {
-            pressure.join(pid)?;
-        }
         let file = lab.dir().join("eaten");
         File::create(&file)?.set_len(FILE)?;
         let read = format!("while :; do cat {} >/dev/null; done", file.display());
@@ -72,7 +58,7 @@ impl MemoryPressure {
         for script in [&read, &write] {
             let mut command = Command::new("sh");
             // Each process joins the cgroup before it allocates memory.
-            let join = format!("echo $$ > {}/cgroup.procs", pressure.group.display());
+            let join = format!("echo $$ > {}", pressure.group.members_file().display());
             command.args(["-c", &format!("{join} && {script}")]);
             let log = lab.dir().join("eaters.log");
             pressure.hogs.push(Process::start(command, "an eater of memory", &log, false)?);
@@ -85,29 +71,6 @@ impl MemoryPressure {
             if swap { "the machine's swap is used" } else { "the machine has no swap" }
         );
         Ok(pressure)
-    }
-
-    fn join(&self, pid: Pid) -> Result<()> {
-        self.write("cgroup.procs", pid)
-    }
-
-    fn write(&self, file: &str, value: impl ToString) -> Result<()> {
-        let path = self.group.join(file);
-        fs::write(&path, value.to_string()).with_context(|| format!("could not write {}", path.display()))
-    }
-}
-
-impl Drop for MemoryPressure {
-    fn drop(&mut self) {
-        self.hogs.clear();
-        let root = self.group.parent().unwrap_or(&self.group);
-        let left = fs::read_to_string(self.group.join("cgroup.procs")).unwrap_or_default();
-        for pid in left.lines() {
-            let _ = fs::write(root.join("cgroup.procs"), pid);
-        }
-        if let Err(error) = fs::remove_dir(&self.group) {
-            eprintln!("{} stays: {error}", self.group.display());
-        }
     }
 }
 

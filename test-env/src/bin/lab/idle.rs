@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use clap::Args;
 use nix::unistd::Pid;
+use onemac_test_env::watch::CpuUsage;
 use onemac_test_env::{Host, Lab, Plan, Process, Vrrp};
 use onemac_testkit::{progress, say};
 
@@ -104,18 +105,10 @@ impl Group {
     fn usage(&self) -> Result<[f64; 2]> {
         let (mut total, mut processes) = ([0.0; 2], self.processes.clone());
         while let Some(process) = processes.pop() {
-            for task in fs::read_dir(format!("/proc/{process}/task"))? {
-                let task = task?.path();
-                // The thread may have exited in the meantime.
-                let read = |file| fs::read_to_string(task.join(file)).unwrap_or_default();
-                processes.extend(read("children").split_whitespace().flat_map(str::parse).map(Pid::from_raw));
-                let fields: Vec<f64> = read("schedstat").split_whitespace().flat_map(str::parse).collect();
-                if let [ran, _, scheduled] = fields[..]
-                    && self.thread.is_none_or(|name| read("comm").trim() == name)
-                {
-                    total = [total[0] + ran, total[1] + scheduled];
-                }
-            }
+            let children = fs::read_to_string(format!("/proc/{process}/task/{process}/children"))?;
+            processes.extend(children.split_whitespace().flat_map(str::parse).map(Pid::from_raw));
+            let usage = CpuUsage::for_threads(process, self.thread)?;
+            total = [total[0] + usage.ran.as_nanos() as f64, total[1] + usage.wake_ups as f64];
         }
         Ok(total)
     }

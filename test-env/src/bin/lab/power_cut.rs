@@ -26,6 +26,9 @@ pub fn cut_power(
     served(Instant::now())?;
     before_cut()?;
     let cut = Instant::now();
+    // Stop the heartbeats and the replies together. Otherwise the kernel would keep replying after the agent's last
+    // heartbeat, and the outage would look shorter than it is.
+    victim.silence()?;
     victim.power_off()?;
     // Replies from before the power cut are still in flight.
     sleep(load.interval * 10);

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use onemac_test_env::dns::Dnsperf;
-use onemac_test_env::{CpuQuota, Host, Lab, Plan, Vrrp, median};
+use onemac_test_env::{Cgroup, Host, Lab, Plan, Vrrp, median};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
@@ -114,7 +114,8 @@ fn measure(options: &Options, setup: Setup, hosts: u8, offered: Option<f64>) -> 
     Dnsperf::start(&lab, 1000)?.stop()?;
     let limit = |host: &Host| {
         let server = host.nameserver_pid().context("no DNS server")?;
-        CpuQuota::apply(&format!("{}{}", lab.prefix(), host.name()), server, options.quota)
+        let group = Cgroup::with_cpu_quota(&format!("{}{}", lab.prefix(), host.name()), options.quota)?;
+        group.add(server).map(|()| group)
     };
     let _quotas = lab.hosts().iter().map(limit).collect::<Result<Vec<_>>>()?;
     let rate = |_| {
