@@ -10,6 +10,13 @@ pub(super) const EGRESS_PRIORITY: i32 = 500;
 /// length.
 pub(super) const ND_LINK_ADDRESS: RawField = RawField { base: Base::Network, offset: 66, len: 6 };
 
+/// Returns a match for one byte of the network header, which the kernel evaluates inline. It lets most frames skip the
+/// slower matches of a guard.
+fn prefilter(offset: u32, value: u8) -> Statement {
+    let byte = RawField { base: Base::Network, offset, len: 1 };
+    Statement::Compare(Expr::Raw(byte), Op::Eq, Value::Raw(vec![value]))
+}
+
 impl Plan<'_> {
     pub(super) fn egress(&self) -> Chain {
         let advertised = self.wanted.advertised_mac();
@@ -23,6 +30,8 @@ impl Plan<'_> {
                 },
                 "guard: wrong MAC announced",
                 vec![
+                    // The first byte of ARP's hardware type.
+                    prefilter(0, 0),
                     Statement::In(Expr::Field(Field::ArpSaddrIp), VIPS4.into()),
                     Statement::Compare(Expr::Field(Field::ArpSaddrEther), Op::Ne, Value::Mac(advertised)),
                     Statement::Counter,
@@ -36,6 +45,8 @@ impl Plan<'_> {
                  option.",
                 "guard: wrong MAC announced",
                 vec![
+                    // Receivers ignore neighbour discovery with any other hop limit (RFC 4861, 7.1).
+                    prefilter(7, 255),
                     Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()),
                     Statement::In(Expr::Field(Field::Ip6Saddr), VIPS6.into()),
                     Statement::Compare(Expr::Raw(ND_LINK_ADDRESS), Op::Ne, Value::Raw(advertised.0.to_vec())),

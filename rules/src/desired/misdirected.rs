@@ -55,7 +55,10 @@ impl Plan<'_> {
         if self.wanted.is_relay_mode() {
             return Vec::new();
         }
-        let for_vip = self.versions().map(|of| rule("For a VIP.", "", vec![of.match_vip(), goto(RELAY)]));
+        let for_vip = self.versions().map(|of| {
+            let prefilter = if of.is_v4 { self.prefilter_to_vip4() } else { self.prefilter_to_vip6() };
+            rule("For a VIP.", "", prefilter.into_iter().chain([of.match_vip(), goto(RELAY)]).collect())
+        });
         let why = "Frames that are not addressed to the cluster MAC. Most are the host's own traffic.";
         let relay = self.wanted.probes.iter().flat_map(|_| self.relay_misdirected()).collect();
         vec![
