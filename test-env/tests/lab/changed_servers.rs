@@ -212,6 +212,12 @@ fn resets_connections_to_unhealthy_server_when_configured() -> Result<()> {
                 }
                 Ok(told.is_err() == (reader.server == "s2"))
             })?;
+            // The server may have acknowledged a request just before the director cut it off. The client then has
+            // nothing to retransmit, and is reset only when it sends again.
+            if told.as_ref().is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
+                told = reader.fetch(10);
+                ensure!(told.is_err(), "{} stalled and was then served", reader.client);
+            }
             let told = told.map_err(|error| error.kind());
             ensure!(told.is_ok() || told == Err(ErrorKind::ConnectionReset), "{}: {told:?}", reader.client);
         }
