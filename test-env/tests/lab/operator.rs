@@ -328,6 +328,10 @@ fn reload_waits_for_all_hosts_and_rejects_invalid_config() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn removed_host_keeps_connections_while_peers_restart() -> Result<()> {
+    retry_on_disturbance(peers_of_a_removed_host_restart)
+}
+
+fn peers_of_a_removed_host_restart() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3).lease("3s"))?;
     lab.start_echo_servers()?;
     let of_third = (1..200).map(|n| Ipv4Addr::new(198, 18, 0, n));
@@ -360,7 +364,9 @@ fn removed_host_keeps_connections_while_peers_restart() -> Result<()> {
     wait_for(&lab, "h2 to be back", both)?;
     std::thread::sleep(Duration::from_secs(5));
     echo(&mut stream)?;
-    ensure!(third.incarnation()? == incarnation, "h3 has lost its lease: {}", third.agent_log(20));
+    // A removed host exits when it loses its lease.
+    let has_lease = third.incarnation().is_ok_and(|now| now == incarnation);
+    onemac_test_env::ensure_on_time!(has_lease, "h3 has lost its lease: {}", third.agent_log(20));
     drop(stream);
     ensure!(third.wait_agent_exit(PATIENCE)?.success(), "{}", third.agent_log(20));
     Ok(())
@@ -484,7 +490,8 @@ fn every_host_restarts_under_majority() -> Result<()> {
         // A peer counts towards the quorum only after it has been acknowledging for a full expiry period.
         std::thread::sleep(Duration::from_secs(5));
         let before = host.status()?;
-        ensure_output(host, 0, &["restart"], &[&host.name(), "without interrupting traffic"])?;
+        let said = ensure_output(host, 0, &["restart"], &[&host.name()])?;
+        onemac_test_env::ensure_on_time!(said.contains("without interrupting traffic"), "{said}");
         lab.wait_settled()?;
         let after = host.status()?;
         ensure!(before["run"] != after["run"], "it was not started anew: {after}");
