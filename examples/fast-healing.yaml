@@ -1,7 +1,7 @@
-# Fast failover: the clients of a failed host are served again within about half a second.
+# Fast failover: the clients of a failed host are served again in about 0.3 s.
 #
-# A short lease needs hosts that never stall. If the agent is not scheduled for 250 ms, its lease expires and the host
-# stops serving. Keep the default timing on busy hosts and virtual machines.
+# A short lease needs hosts that never stall. If the agent is not scheduled for 200 ms, its lease may expire and the host
+# then stops serving. Keep the default timing on busy hosts and virtual machines.
 
 cluster: fast
 secret_file: secret.key
