@@ -27,7 +27,7 @@ def read(path: Path) -> Rows:
 
 def failover(rows: Rows) -> list[str]:
     """Returns a bar for each setup's median outage, longest first."""
-    left, width = 220, 210
+    left, width = 234, 196
     medians = sorted(((statistics.median(row["outages_ms"]), row["keeper"]) for row in rows), reverse=True)
     svg = [text(12, 22, "Outage after a power failure", TITLE)]
     for index, (ms, name) in enumerate(medians):
