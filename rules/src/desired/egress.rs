@@ -1,5 +1,6 @@
 //! Rules for outgoing frames: lease renewals from the agent, source MAC masking, and guards for the VIPs.
 
+use super::ports::has;
 use super::{EGRESS, ND_ANNOUNCING, Plan, VIPS4, VIPS6, drop, rule};
 use crate::model::*;
 
@@ -10,12 +11,9 @@ pub(super) const EGRESS_PRIORITY: i32 = 500;
 /// length.
 pub(super) const ND_LINK_ADDRESS: RawField = RawField { base: Base::Network, offset: 66, len: 6 };
 
-/// Returns a match for one byte of the network header, which the kernel evaluates inline. It lets most frames skip the
-/// slower matches of a guard.
-fn prefilter(offset: u32, value: u8) -> Statement {
-    let byte = RawField { base: Base::Network, offset, len: 1 };
-    Statement::Compare(Expr::Raw(byte), Op::Eq, Value::Raw(vec![value]))
-}
+// The kernel compares these bytes inline, so testing them first lets most frames skip a guard's slower matches.
+const ARP_HARDWARE_TYPE_HIGH: RawField = RawField { base: Base::Network, offset: 0, len: 1 };
+const IP6_HOP_LIMIT: RawField = RawField { base: Base::Network, offset: 7, len: 1 };
 
 impl Plan<'_> {
     pub(super) fn egress(&self) -> Chain {
@@ -30,8 +28,7 @@ impl Plan<'_> {
                 },
                 "guard: wrong MAC announced",
                 vec![
-                    // The first byte of ARP's hardware type.
-                    prefilter(0, 0),
+                    has(ARP_HARDWARE_TYPE_HIGH, &[0]),
                     Statement::In(Expr::Field(Field::ArpSaddrIp), VIPS4.into()),
                     Statement::Compare(Expr::Field(Field::ArpSaddrEther), Op::Ne, Value::Mac(advertised)),
                     Statement::Counter,
@@ -46,7 +43,7 @@ impl Plan<'_> {
                 "guard: wrong MAC announced",
                 vec![
                     // Receivers ignore neighbour discovery with any other hop limit (RFC 4861, 7.1).
-                    prefilter(7, 255),
+                    has(IP6_HOP_LIMIT, &[255]),
                     Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()),
                     Statement::In(Expr::Field(Field::Ip6Saddr), VIPS6.into()),
                     Statement::Compare(Expr::Raw(ND_LINK_ADDRESS), Op::Ne, Value::Raw(advertised.0.to_vec())),

@@ -60,7 +60,8 @@ fn is_raw(field: RawField, protocol: Protocol) -> Statement {
     has(field, &[protocol.number()])
 }
 
-fn has(field: RawField, bytes: &[u8]) -> Statement {
+/// Matches packets in which `field` equals `bytes`.
+pub(super) fn has(field: RawField, bytes: &[u8]) -> Statement {
     Statement::Compare(Expr::Raw(field), Op::Eq, Value::Raw(bytes.to_vec()))
 }
 
