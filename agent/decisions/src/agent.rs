@@ -109,11 +109,11 @@ impl Deref for Agent {
 impl Agent {
     /// Creates an agent that has not sent anything yet. `run` must be unique among all agents.
     pub fn new(now: Time, node: Node, configs: Configs, frames: Frames, run: RunId) -> Self {
-        let heartbeat = configs.active().timing.heartbeat;
-        let mut exchange = Exchange::new(&configs.me.name, run, heartbeat, now);
-        exchange.set_hosts(configs.peers().into_values(), heartbeat);
+        let timing = core_config::timing(configs.active());
+        let mut exchange = Exchange::new(&configs.me.name, run, timing, now);
+        exchange.set_hosts(configs.peers().into_values(), timing);
         Agent {
-            reachability: Reachability::new(core_config::timing(configs.active())),
+            reachability: Reachability::new(timing),
             node,
             frames,
             exchange,
@@ -370,8 +370,8 @@ impl Agent {
     }
 
     fn sync_peers(&mut self) {
-        let heartbeat = self.configs.active().timing.heartbeat;
-        self.exchange.set_hosts(self.configs.peers().into_values(), heartbeat);
+        let timing = core_config::timing(self.configs.active());
+        self.exchange.set_hosts(self.configs.peers().into_values(), timing);
     }
 
     /// Starts tracking the health of the services in the active config. Each set contains the services known to be

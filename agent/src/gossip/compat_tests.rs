@@ -35,7 +35,11 @@ fn bytes(digits: &str) -> Vec<u8> {
 fn verifies_and_decodes_frames_from_first_release() {
     let keys = Secrets::parse(SECRET).unwrap().keys();
     let key = blake3::derive_key("onemac 2026-11 reports on the service wire", &keys[0].gossip);
-    let mut exchange = Exchange::new("h2", [7; 8], Duration::from_millis(100), Time::from_millis(1));
+    let timing = onemac_core::time::Timing {
+        heartbeat: Duration::from_millis(100),
+        lease: Duration::from_millis(800),
+    };
+    let mut exchange = Exchange::new("h2", [7; 8], timing, Time::from_millis(1));
     for (frame, seq) in FRAMES.into_iter().zip([12, 17]) {
         let frame = bytes(frame);
         let length = usize::from(u16::from_be_bytes([frame[14], frame[15]]));

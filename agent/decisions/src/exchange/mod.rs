@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use onemac_core::node::{LARGE_CLUSTER, Recipients};
 use onemac_core::report::{HostState, Report, Stamp};
-use onemac_core::time::Time;
+use onemac_core::time::{Time, Timing};
 
 pub use self::body::RunId;
 use self::body::{Body, Digest, digest};
@@ -114,7 +114,7 @@ pub struct Exchange {
     me: String,
     tag: u16,
     run: RunId,
-    interval: Duration,
+    timing: Timing,
     /// The other hosts in the config.
     others: Vec<String>,
     /// Whether gossip uses a dedicated network.
@@ -143,13 +143,13 @@ pub struct Exchange {
 
 impl Exchange {
     /// Creates the state for a new run. Datagrams are sent in addition to frames until the gossip path is known.
-    pub fn new(me: &str, run: RunId, interval: Duration, now: Time) -> Self {
+    pub fn new(me: &str, run: RunId, timing: Timing, now: Time) -> Self {
         Exchange {
             version: VERSION,
             me: me.into(),
             tag: tag(me),
             run,
-            interval,
+            timing,
             others: Vec::new(),
             dedicated_network: true,
             peers: BTreeMap::new(),
@@ -171,11 +171,11 @@ impl Exchange {
         self.version = version;
     }
 
-    /// Sets the other hosts and the heartbeat interval.
-    pub fn set_hosts(&mut self, others: impl IntoIterator<Item = String>, interval: Duration) {
+    /// Sets the other hosts and the timing.
+    pub fn set_hosts(&mut self, others: impl IntoIterator<Item = String>, timing: Timing) {
         self.others = others.into_iter().filter(|other| *other != self.me).collect();
         self.others.sort_unstable();
-        self.interval = interval;
+        self.timing = timing;
     }
 
     /// Sets whether gossip uses a dedicated network. If it does, every heartbeat is sent on both networks, because
@@ -199,7 +199,7 @@ impl Exchange {
         let all = *to == Recipients::All;
         // An agent that was too busy to send was also too busy to receive, so missing messages may be queued in its
         // sockets.
-        if now.since(self.last_sent) > self.interval * 3 / 2 {
+        if now.since(self.last_sent) > self.timing.heartbeat * 3 / 2 {
             self.in_time_since = now;
         }
         let report = &*self.with_former_incarnations(now, report);
@@ -257,8 +257,9 @@ impl Exchange {
     fn with_former_incarnations<'a>(&self, now: Time, report: &'a Report) -> Cow<'a, Report> {
         let mut report = Cow::Borrowed(report);
         for (host, peer) in &self.peers {
-            let lately =
-                peer.clock_rollback_at.is_some_and(|at| now.since(at) <= self.interval * RECENT_HEARTBEATS);
+            let lately = peer
+                .clock_rollback_at
+                .is_some_and(|at| now.since(at) <= self.timing.heartbeat * RECENT_HEARTBEATS);
             let former = Stamp { incarnation: peer.newest.incarnation, seq: 0 };
             if lately && report.heard.get(host).is_none_or(|heard| *heard < former) {
                 report.to_mut().heard.insert(host.clone(), former);
@@ -290,8 +291,9 @@ impl Exchange {
     /// Detects hosts that receive our heartbeats but keep missing our body, which suggests a small MTU.
     fn detect_small_mtu(&mut self, now: Time) {
         for peer in self.peers.values_mut() {
-            let lately =
-                peer.last_received().is_some_and(|at| now.since(at) <= self.interval * RECENT_HEARTBEATS);
+            let lately = peer
+                .last_received()
+                .is_some_and(|at| now.since(at) <= self.timing.heartbeat * RECENT_HEARTBEATS);
             let misses = peer.proven && lately && peer.missing_from(self.tag) == Some(Missing::Body);
             peer.missed = if misses { peer.missed.saturating_add(1) } else { 0 };
             if peer.missed >= TRIES {
@@ -316,8 +318,9 @@ impl Exchange {
         let (mut unreached, mut unknown) = (Vec::new(), Vec::new());
         // A switch may have started dropping some or all broadcasts.
         let is_silenced = |peer: &Peer| {
-            let lately =
-                peer.last_received().is_some_and(|at| now.since(at) <= self.interval * RECENT_HEARTBEATS);
+            let lately = peer
+                .last_received()
+                .is_some_and(|at| now.since(at) <= self.timing.heartbeat * RECENT_HEARTBEATS);
             peer.proven && lately && !self.is_recent(now, peer.frame)
         };
         let are_silenced = !self.is_settling(now)
@@ -349,7 +352,7 @@ impl Exchange {
 
     /// Returns whether missing messages may still be queued in this host's sockets.
     fn is_settling(&self, now: Time) -> bool {
-        now.since(self.in_time_since) < self.interval * SETTLING
+        now.since(self.in_time_since) < self.timing.heartbeat * SETTLING
     }
 
     /// Returns whether this host should back off because it was recently late in a large cluster.
@@ -361,7 +364,7 @@ impl Exchange {
     }
 
     fn is_recent(&self, now: Time, heard: Option<Time>) -> bool {
-        heard.is_some_and(|at| now.since(at) <= self.interval * MISSING_AFTER_HALF_BEATS / 2)
+        heard.is_some_and(|at| now.since(at) <= self.timing.heartbeat * MISSING_AFTER_HALF_BEATS / 2)
     }
 
     /// Returns the hosts that send frames but are not in the config. Their bodies reveal why.
@@ -416,7 +419,7 @@ impl Exchange {
             self.body_sent = false;
         }
         let had_body = known.is_some() && known == peer.body.as_ref().map(|body| body.digest);
-        let report = peer.take_report();
+        let report = peer.take_report(now, self.timing.expiry());
         let asks = is_news && peer.proven && !peer.missing.is_empty();
         let mut unicasts = Vec::new();
         if report.is_some() && self.unicasts_left > 0 {
@@ -491,7 +494,7 @@ impl Exchange {
 
     fn has_just_left(&self, now: Time, peer: &Peer) -> bool {
         let lately =
-            peer.last_received().is_some_and(|at| now.since(at) <= self.interval * RECENT_HEARTBEATS);
+            peer.last_received().is_some_and(|at| now.since(at) <= self.timing.heartbeat * RECENT_HEARTBEATS);
         lately && peer.body.as_ref().is_some_and(|body| body.report.state == HostState::Left)
     }
 

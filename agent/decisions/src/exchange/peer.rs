@@ -1,6 +1,8 @@
 //! Tracks the messages received from a peer.
 
-use onemac_core::report::{ReceivedReport, Stamp};
+use std::time::Duration;
+
+use onemac_core::report::{HostState, ReceivedReport, Stamp};
 use onemac_core::time::Time;
 
 use super::Via;
@@ -9,6 +11,30 @@ use super::extension::{self, Additions};
 use super::fragments::PartialBody;
 use super::heartbeat::{Heartbeat, Missing, tag};
 use crate::message::MAX_PAYLOAD_LEN;
+
+/// Identifies a report that was passed to the core.
+#[derive(Clone, Copy, Debug)]
+struct Accepted {
+    at: Time,
+    run: RunId,
+    incarnation: u64,
+    /// The latest of our reports that the host has acknowledged.
+    acknowledged: Option<Stamp>,
+}
+
+impl Accepted {
+    /// Returns whether this report may be a recording that is older than `previous`, although it has a later stamp.
+    ///
+    /// A host whose clock jumped backwards restarts with a lower incarnation. A recording of its previous run would
+    /// then look like another restart, and make us take over the slices that it is serving. A report from another run
+    /// therefore has to acknowledge something new, unless `previous` has expired anyway.
+    fn may_predate(&self, previous: &Accepted, expiry: Duration) -> bool {
+        self.run != previous.run
+            && self.incarnation != previous.incarnation
+            && self.acknowledged <= previous.acknowledged
+            && self.at.since(previous.at) < expiry
+    }
+}
 
 /// Receive state for one peer.
 #[derive(Debug)]
@@ -32,6 +58,7 @@ pub struct Peer {
     pub heartbeat: Option<Heartbeat>,
     /// Whether the report for that heartbeat has been passed to the core.
     pub delivered: bool,
+    accepted: Option<Accepted>,
     /// Arrival times of the last frame, the last datagram sent by the host itself, and the last relayed message.
     pub frame: Option<Time>,
     pub datagram: Option<Time>,
@@ -58,6 +85,7 @@ impl Peer {
             partial: None,
             heartbeat: None,
             delivered: true,
+            accepted: None,
             frame: None,
             datagram: None,
             relayed: None,
@@ -109,11 +137,18 @@ impl Peer {
 
     /// Returns the report for the latest heartbeat, provided that it is trusted, its body has arrived and it has not
     /// been passed to the core yet.
-    pub fn take_report(&mut self) -> Option<ReceivedReport> {
+    pub fn take_report(&mut self, now: Time, expiry: Duration) -> Option<ReceivedReport> {
         let heartbeat = self.heartbeat.as_ref().filter(|_| self.proven && !self.delivered)?;
         let body = self.body.as_mut().filter(|body| body.digest == heartbeat.digest)?;
         let heard = body.apply_changes(heartbeat.stamp, &heartbeat.changes)?;
         self.delivered = true;
+        let acknowledged = heard.acknowledged.max(self.accepted.and_then(|it| it.acknowledged));
+        let new = Accepted { at: now, run: body.run, incarnation: heard.stamp.incarnation, acknowledged };
+        if self.accepted.is_some_and(|previous| new.may_predate(&previous, expiry)) {
+            return None;
+        }
+        // A host that has left serves nothing, so its next run can be believed at once.
+        self.accepted = Some(new).filter(|_| heard.report.state != HostState::Left);
         Some(heard)
     }
 

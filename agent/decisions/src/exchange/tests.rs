@@ -8,6 +8,8 @@ use onemac_core::slices::SliceSet;
 use onemac_core::view::{ConfigId, ViewId};
 
 const INTERVAL_MS: u64 = 100;
+const TIMING: Timing =
+    Timing { heartbeat: Duration::from_millis(INTERVAL_MS), lease: Duration::from_millis(800) };
 
 fn at(ms: u64) -> Time {
     Time(1_000_000_000_000 + ms * 1_000_000)
@@ -54,9 +56,8 @@ impl Net {
     }
 
     fn start(&self, n: usize, run: u8, count: usize) -> Exchange {
-        let mut exchange =
-            Exchange::new(&name(n), [run; 8], Duration::from_millis(INTERVAL_MS), at(self.now));
-        exchange.set_hosts((0..count).map(name), Duration::from_millis(INTERVAL_MS));
+        let mut exchange = Exchange::new(&name(n), [run; 8], TIMING, at(self.now));
+        exchange.set_hosts((0..count).map(name), TIMING);
         exchange.set_dedicated_network(false);
         exchange
     }
@@ -377,6 +378,31 @@ fn rejects_replays_in_same_and_next_run() {
     assert_eq!((net.silence(1, 0), net.silence(0, 1)), (0, 0));
 }
 
+/// h1 never heard the run of h0 that was recorded, and the clock of h0 has jumped backwards since.
+#[test]
+fn recording_with_a_later_incarnation_does_not_replace_a_live_run() {
+    let mut net = Net::new(2);
+    net.cut(0, 1);
+    let words = recorded(&mut net);
+    (net.frames_cut, net.datagrams_cut) = (Vec::new(), Vec::new());
+    net.restart(0, 500);
+    net.heartbeats(5);
+    words.iter().for_each(|word| net.deliver(0, 1, true, word));
+    assert_eq!(net.heard[1][&name(0)].0.stamp.incarnation, 500);
+}
+
+#[test]
+fn restarted_host_that_cannot_receive_is_believed_after_one_expiry() {
+    let mut net = Net::new(2);
+    net.heartbeats(10);
+    (net.frames_cut, net.datagrams_cut) = (vec![(1, 0)], vec![(0, 1), (1, 0)]);
+    net.restart(0, 2000);
+    for (heartbeats, incarnation) in [(8, 1000), (1, 2000)] {
+        net.heartbeats(heartbeats);
+        assert_eq!(net.heard[1][&name(0)].0.stamp.incarnation, incarnation);
+    }
+}
+
 #[test]
 fn anti_entropy_delivers_body_without_proving_liveness() {
     let mut net = Net::new(2);
@@ -508,10 +534,9 @@ fn largest() -> Report {
 fn reassembles_largest_report_from_out_of_order_fragments() {
     let mut report = largest();
     let host = report.host.clone();
-    let beat = Duration::from_millis(INTERVAL_MS);
-    let mut speaker = Exchange::new(&host, [1; 8], beat, at(0));
-    let mut listener = Exchange::new("h1", [2; 8], beat, at(0));
-    speaker.set_hosts((0..255).map(|n| format!("{n:0>63}")), beat);
+    let mut speaker = Exchange::new(&host, [1; 8], TIMING, at(0));
+    let mut listener = Exchange::new("h1", [2; 8], TIMING, at(0));
+    speaker.set_hosts((0..255).map(|n| format!("{n:0>63}")), TIMING);
     // Add one run ID per host.
     for n in 0..255u8 {
         let mut peer = Peer::new("");

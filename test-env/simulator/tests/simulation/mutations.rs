@@ -12,7 +12,8 @@ use onemac_sim::summary::{Series, run_all};
 const SEEDS: u64 = 2000;
 
 /// Rules that are covered by scenarios.rs, the successor tests, the explorer's tests or the core's own tests.
-const TESTED_ELSEWHERE: [&str; 14] = [
+const TESTED_ELSEWHERE: [&str; 15] = [
+    "taken-back",
     "guards",
     "long-listening",
     "candidates",
@@ -39,7 +40,6 @@ fn scenario(rule: &str) -> Option<(Vec<PlannedFault>, Config)> {
         "deaf-unawaited" => {
             Some((vec![at(4000, Fault::CannotReceive { host: 1, ms: 4000 })], config(4, Partition::Serve)))
         }
-        "taken-back" => Some(restart_during_relay()),
         _ => None,
     }
 }
@@ -97,7 +97,8 @@ fn random_runs_detect_remaining_disabled_rules() {
 
 #[test]
 fn scenarios_pass_with_all_rules_enabled() {
-    for (plan, config) in RULES.iter().filter_map(|(rule, _)| scenario(rule)) {
+    for (plan, config) in RULES.iter().filter_map(|(rule, _)| scenario(rule)).chain([restart_during_relay()])
+    {
         assert_eq!(violations(100, None, &plan, &config), []);
     }
 }
