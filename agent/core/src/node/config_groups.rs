@@ -184,7 +184,7 @@ impl Node {
             self.joining.hold = Some(HoldReason::Config { hosts });
             self.yield_to_config(now);
         }
-        let newer = self.other_versions.serving_newer_hosts();
+        let newer = self.other_versions.serving_newer_hosts(self.partition);
         if newer.is_empty() {
             return false;
         }

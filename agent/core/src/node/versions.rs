@@ -8,7 +8,7 @@
 //! 2. A host that hears from a different version serves only after it has been a candidate for one expiry period.
 //! 3. A leaving host that has handed over its slices does not acquire any again once a host with a different version is
 //!    about to serve.
-//! 4. If both versions are serving because they could not reach each other earlier, the older version yields.
+//! 4. If a newer version is serving or about to, because it cannot hear the older one, the older version yields.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -17,7 +17,7 @@ use core::time::Duration;
 
 use serde::Serialize;
 
-use super::{Node, Phase};
+use super::{Node, Partition, Phase};
 use crate::report::ServingRole;
 use crate::time::Time;
 
@@ -60,9 +60,11 @@ impl OtherVersions {
         !self.hosts(|f| f.part != ServingRole::None).is_empty()
     }
 
-    /// Returns the serving hosts that use a newer version. A serving host must yield to them.
-    pub(super) fn serving_newer_hosts(&self) -> Vec<String> {
-        self.hosts(|f| f.newer && f.part == ServingRole::Serving)
+    /// Returns the hosts with a newer version that a serving host must yield to. A candidate has not heard that this
+    /// host is serving, so only the lack of a quorum can still stop it.
+    pub(super) fn serving_newer_hosts(&self, partition: Partition) -> Vec<String> {
+        let will_serve = |part| part == ServingRole::Candidate && partition == Partition::Serve;
+        self.hosts(|f| f.newer && (f.part == ServingRole::Serving || will_serve(f.part)))
     }
 }
 

@@ -59,10 +59,11 @@ fn joining_host_waits_for_serving_peers_and_newer_candidates() {
 }
 
 #[test]
-fn older_version_yields_when_both_serve() {
+fn older_version_yields_to_a_newer_one_that_serves_or_is_about_to() {
     for (part, newer, stays) in [
         (ServingRole::Serving, false, true),
-        (ServingRole::Candidate, true, true),
+        (ServingRole::Candidate, false, true),
+        (ServingRole::Candidate, true, false),
         (ServingRole::Serving, true, false),
     ] {
         let mut world = converged_cluster(&serve());
