@@ -132,7 +132,12 @@ impl Node {
     /// Records whether machines outside the cluster reply to this host. `None` means that there are none to probe.
     pub(super) fn set_reachability(&mut self, answered: Option<bool>) {
         self.hold_down.reachability = answered;
-        self.clear_stale_reachability(self.last_step);
+        let now = self.last_step;
+        self.clear_stale_reachability(now);
+        // The frame that proved the network to work may be the only one for a second or more.
+        if answered == Some(true) && now.since(self.isolation.last_frame) < self.timing.heartbeat {
+            self.handle_frame(now);
+        }
     }
 
     /// Discards the external probe result unless acknowledgements from peers are late.

@@ -24,12 +24,12 @@ fn series(seeds: u64) -> Series {
 #[test]
 fn invariants_hold_in_two_thousand_runs() {
     let summary = run_all(&Series { max_violations: 20, ..series(2000) }, |_| {});
-    // Three runs show a limit that docs/safety.md lists: behind a router that rate-limits ARP, hosts recover late from a
+    // Two runs show a limit that docs/safety.md lists: behind a router that rate-limits ARP, hosts recover late from a
     // peer's failure. No other run may violate anything.
     let mut found: Vec<_> =
         summary.violations.iter().map(|(seed, violation)| (*seed, violation.severity)).collect();
     found.sort_by_key(|(seed, _)| *seed);
-    assert_eq!(found, [220, 816, 1287].map(|seed| (seed, Severity::TimeBound)), "{:?}", summary.violations);
+    assert_eq!(found, [220, 1287].map(|seed| (seed, Severity::TimeBound)), "{:?}", summary.violations);
     assert_eq!(summary.runs, 2000);
     // Verify the fault coverage: there must be many faults of every kind, and partitions with an owner on each side.
     let counts = summary.counts;
