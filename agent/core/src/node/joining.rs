@@ -44,7 +44,7 @@ impl Node {
                 }
                 self.joining.candidate_since = match hold {
                     HoldReason::Listening { .. } | HoldReason::Unconfirmed { .. }
-                        if now.since(since) >= self.expiry() =>
+                        if now.since(since) >= self.time_to_candidacy() =>
                     {
                         self.joining.candidate_since.or(Some(now))
                     }
@@ -156,6 +156,14 @@ impl Node {
         // With a coarse clock, the first report can have the same timestamp as the start of the listening period.
         let is_heard = |p: &Peer| p.alive && !p.unheard && p.heard >= since;
         self.membership.peers.get(host).is_some_and(|p| is_heard(p) && (p.acked_seq.is_some() || heard))
+    }
+
+    /// Returns how long a host listens before it announces itself as a candidate.
+    ///
+    /// A peer keeps its lease on a report without that announcement, and the report may take up to one expiry period to
+    /// arrive. It must then be older than the silence threshold by the time this host serves.
+    fn time_to_candidacy(&self) -> Duration {
+        self.expiry().saturating_sub(self.timing.silence_timeout())
     }
 
     /// Returns how long a host listens before serving without a peer that has not acknowledged it.

@@ -178,8 +178,8 @@ impl Node {
 
     /// Returns the earliest time at which a peer that has not acknowledged us may take over.
     ///
-    /// Such a peer listens for longer than the lease lasts, unless it reports that it has already listened for an
-    /// expiry period, or it is already serving and has never heard from us. A report restored from the previous agent's
+    /// Such a peer listens for longer than the lease lasts, unless it reports that it is a candidate,
+    /// or it is already serving and has never heard from us. A report restored from the previous agent's
     /// checkpoint has no view and is not treated as coming from the peer.
     fn earliest_takeover_without_ack(&self, now: Time, peer: &Peer) -> Option<Time> {
         let has_answered = peer.acked_seq.is_some() || peer.basis.is_some();
@@ -188,6 +188,12 @@ impl Node {
         let soon =
             (peer.report.candidate || serves_alone) && !self.is_rule_disabled(Broken::IgnoreCandidates);
         self.lease.granted.map(|granted| if soon { granted.min(now) } else { granted })
+    }
+
+    /// Returns whether a peer with this basis could have taken over by `time`. It may have kept receiving our reports for a heartbeat or
+    /// two after its last acknowledgement got through.
+    pub(super) fn is_overdue(&self, basis: Option<Time>, time: Time) -> bool {
+        basis.is_none_or(|basis| time >= basis + self.timing.expiry() + self.timing.heartbeat * 2)
     }
 
     /// Returns whether a peer could take over from us before we learn of it.
@@ -199,11 +205,10 @@ impl Node {
         let may_take_over =
             peer.alive && (!peer.report.isolated || self.is_rule_disabled(Broken::WaitForIsolatedPeers));
         // If the peer would have taken over before we heard from it again, its first report may come from a host that
-        // has since failed. It may have kept receiving our reports for a heartbeat or two after its last
-        // acknowledgement got through.
-        let would_have = self.timing.expiry() + self.timing.heartbeat * 2;
-        let late = peer.basis.is_none_or(|basis| peer.back >= basis + would_have);
-        let speaks = !late || peer.heard.since(peer.back) >= self.timing.heartbeat / 2;
+        // has since failed. A second one shows that it is running, however long the gap between the two.
+        let speaks = !self.is_overdue(peer.basis, peer.back)
+            || peer.overdue_contacts > 1
+            || peer.heard.since(peer.back) >= self.timing.heartbeat / 2;
         may_take_over
             && speaks
             && now.since(peer.heard) < silence

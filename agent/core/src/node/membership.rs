@@ -42,6 +42,9 @@ pub(super) struct Peer {
     /// The time since which the peer has been heard from without a gap as long as
     /// [`Timing::silence_timeout`](crate::time::Timing::silence_timeout).
     pub back: Time,
+    /// Number of times, up to two, that the peer was heard again after such a gap while it has been
+    /// [overdue](Node::is_overdue).
+    pub overdue_contacts: u8,
     /// Whether the peer was heard from within the expiry period.
     pub alive: bool,
     /// Whether the peer was alive when our previous incarnation ended and has not been alive since.
@@ -165,6 +168,12 @@ impl Node {
         let alive = report.state != HostState::Left && !isolated;
         let lost = report.isolated && old.is_some_and(|o| o.lost);
         let back = old.filter(|o| now.since(o.heard) < self.timing.silence_timeout()).map(|o| o.back);
+        let overdue_contacts = match self.is_overdue(basis, now) {
+            true => {
+                (same_incarnation.map_or(0, |o| o.overdue_contacts) + u8::from(back.is_none())).clamp(1, 2)
+            }
+            false => 0,
+        };
         let was_alive = old.filter(|o| o.alive && isolated).map(|o| Arc::clone(&o.report));
         if back.is_none() {
             self.orphans.clear_lists_from(&report.host, self.stamp.seq + 1);
@@ -179,6 +188,7 @@ impl Node {
             stamp,
             heard: now,
             back: back.unwrap_or(now),
+            overdue_contacts,
             alive,
             lost,
             unheard: false,
@@ -239,7 +249,7 @@ impl Node {
         for peer in self.membership.peers.values_mut() {
             peer.lost |= peer.alive;
             peer.unheard = true;
-            peer.alive = false;
+            (peer.alive, peer.overdue_contacts) = (false, 0);
             peer.acked_seq = None;
             (peer.basis, peer.heard_majority) = (None, None);
         }

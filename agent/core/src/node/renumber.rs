@@ -97,7 +97,7 @@ fn normalize_return_time(peer: &mut Peer, timing: &Timing, now: Time) {
     if peer.heard.since(peer.back) < timing.heartbeat / 2 {
         return;
     }
-    peer.back = Time::default();
+    (peer.back, peer.overdue_contacts) = (Time::default(), peer.overdue_contacts.min(1));
     let would_have = timing.expiry() + timing.heartbeat * 2;
     peer.basis = peer.basis.map(|basis| if now.since(basis) < would_have { basis } else { Time::default() });
 }

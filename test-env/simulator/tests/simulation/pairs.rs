@@ -5,7 +5,7 @@ use onemac_sim::check::Checks;
 use onemac_sim::clock::MS;
 use onemac_sim::config::{Config, Router};
 use onemac_sim::fault::{Fault, Incarnation};
-use onemac_sim::scenarios::{advance, at, config, converged_cluster, node, owned, violations};
+use onemac_sim::scenarios::{advance, at, bits, config, converged_cluster, cut, node, owned, violations};
 use onemac_sim::world::World;
 
 const FOREVER: u64 = 3_600_000;
@@ -171,4 +171,29 @@ fn router_gets_about_one_probe_a_second_while_the_peer_is_down() {
         let probes = world.counts.router_probes - before;
         assert!((90..=125).contains(&probes), "{probes} probes in 100 s with {:?}", config.router);
     }
+}
+
+/// Clients that get no reply to an ARP request send the next one a second later.
+#[test]
+fn survivor_listens_from_the_first_client_frame_that_follows_its_peers_expiry() {
+    for config in pairs(&[Router::None]) {
+        let mut world = converged_cluster(&Config { frames_every_ms: 1000, ..config });
+        let just_after_a_frame = 1050 - world.now / MS % 1000;
+        advance(&mut world, just_after_a_frame);
+        world.inject_fault(Fault::RouterDown { ms: FOREVER });
+        world.inject_fault(Fault::PowerCut { host: 0 });
+        assert_owned_within(&mut world, 3000, [0, 16]);
+    }
+}
+
+/// ns1 cannot hear ns0, and nine in ten of its messages are lost.
+#[test]
+fn sparse_reports_of_a_joining_host_cause_no_duplicate_ownership() {
+    let plan = [
+        at(3000, Fault::PowerCut { host: 1 }),
+        at(5000, cut(&[0], &[1], 4000)),
+        at(5000, Fault::Link { from: bits(&[1]), to: bits(&[0]), loss: 900, late_ms: 0, ms: 4000 }),
+        at(6000, Fault::Start { host: 1, incarnation: Incarnation::Later }),
+    ];
+    assert_eq!(violations(300, None, &plan, &config(2, Partition::Serve)), []);
 }

@@ -1,14 +1,17 @@
 //! Scenarios that random faults produce too rarely.
 
+use std::time::Duration;
+
 use onemac_core::node::{Mutation, Partition};
 use onemac_sim::check::Checks;
 use onemac_sim::clock::MS;
 use onemac_sim::config::Config;
 use onemac_sim::convergence::is_converged;
 use onemac_sim::fault::{AdminCommand, Fault, Incarnation, PlannedFault};
+use onemac_sim::network::Impairment;
 use onemac_sim::run::run;
 use onemac_sim::scenarios::{at, bits, config, cut, no_datagrams, violations};
-use onemac_sim::world::World;
+use onemac_sim::world::{Severity, World};
 
 /// Host ns1 is listening with a different configuration and is cut off. Host ns2, which was joining when ns1 last heard
 /// it, resumes serving with ns0. When ns1 declares ns0 down and starts serving, the reports that ns2 sent while joining
@@ -248,4 +251,36 @@ fn withholds_vote_while_an_unlisted_host_serves() {
         start(32_335, 3),
     ];
     assert_eq!(run(&Config::from_seed(96_090_139, None, None), &plan, false).violation, None);
+}
+
+/// ns2 restarts while its reports take a whole lease to reach ns0, and half of them are lost.
+#[test]
+fn restart_behind_a_slow_and_lossy_link_causes_no_duplicate_ownership() {
+    let link =
+        |from, to, loss, late_ms, ms| Fault::Link { from: bits(from), to: bits(to), loss, late_ms, ms };
+    let none = Impairment::default();
+    let (into, out) = (Impairment { loss: 500, ..none }, Impairment { largest: 717, ..none });
+    let plan = [
+        at(1156, link(&[2], &[0, 1], 0, 1000, 7026)),
+        at(1156, link(&[0, 1], &[2], 0, 1000, 7026)),
+        at(1440, link(&[1], &[0, 2], 100, 20, 5660)),
+        at(3180, link(&[0], &[1, 2], 500, 3000, 12_346)),
+        at(3180, link(&[1, 2], &[0], 500, 3000, 12_346)),
+        at(3278, Fault::NoCheckpoint { host: 0, ms: 394, removed: true }),
+        at(3596, Fault::Kill { host: 0 }),
+        at(4308, Fault::Port { host: 1, into, out, ms: 9663 }),
+        at(4937, Fault::Replay { of: 0, to: 1, ms: 2330 }),
+        at(4959, Fault::Start { host: 0, incarnation: Incarnation::Same }),
+        at(6801, Fault::Kill { host: 2 }),
+        at(7706, Fault::Start { host: 2, incarnation: Incarnation::Same }),
+        at(8741, Fault::Replay { of: 1, to: 2, ms: 3532 }),
+        at(9221, Fault::Command { host: 2, command: AdminCommand::Drain }),
+        at(11_070, link(&[0, 1], &[2], 0, 3000, 3936)),
+    ];
+    let mut config = Config { fault_phase_ms: 16_000, ..config(3, Partition::Serve) };
+    config.timing.heartbeat = Duration::from_millis(200);
+    config.timing.lease = Duration::from_secs(3);
+    let mut found = violations(200, None, &plan, &config);
+    found.retain(|violation| violation.severity == Severity::Safety);
+    assert_eq!(found, []);
 }
