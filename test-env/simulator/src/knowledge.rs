@@ -44,9 +44,9 @@ enum GraceReason {
     Nothing,
     /// Neither host had received an update for [`PartitionThresholds::ack_timeout`] when one of them stopped, and none has arrived since.
     NoUpdate,
-    /// The first update arrived at this time. It may also be the last one that was sent, so a host whose messages are
-    /// delayed is not necessarily about to act.
-    First(SimTime),
+    /// When each of the two hosts received its first update. It may also be the last one that was sent, so a host whose
+    /// messages are delayed is not necessarily about to act.
+    First([Option<SimTime>; 2]),
     /// An update arrived, but its receiver stopped before it could take effect.
     Stopped,
 }
@@ -109,13 +109,18 @@ impl Pair {
         }
     }
 
-    /// Records an update from a host. `apart` specifies whether the pair was partitioned until now.
-    fn record_update(&mut self, apart: bool, now: SimTime, more: SimTime, takes: SimTime) {
-        match self.after {
-            GraceReason::First(at) if now >= at + more => self.ends(now + takes),
-            GraceReason::NoUpdate => self.after = GraceReason::First(now),
-            GraceReason::Nothing | GraceReason::Stopped if apart => self.after = GraceReason::First(now),
-            GraceReason::First(_) | GraceReason::Nothing | GraceReason::Stopped => {}
+    /// Records that one of the two hosts has received an update from the other. `apart` specifies whether the pair was
+    /// partitioned until now.
+    fn record_update(&mut self, receiver: usize, apart: bool, now: SimTime, more: SimTime, takes: SimTime) {
+        let mut first = match self.after {
+            GraceReason::First(first) => first,
+            GraceReason::Nothing | GraceReason::Stopped if !apart => return,
+            _ => [None; 2],
+        };
+        if now >= *first[receiver].get_or_insert(now) + more {
+            self.ends(now + takes);
+        } else {
+            self.after = GraceReason::First(first);
         }
     }
 
@@ -184,7 +189,7 @@ impl Knowledge {
         let takes = takes + late * 2;
         let (back, apart) = (self.of(of, to), self.are_partitioned(to, of, now));
         for pair in [&mut self.pairs[i.min(back)], &mut self.views[i]] {
-            pair.record_update(apart, now, self.apart.more, takes);
+            pair.record_update(usize::from(to < of), apart, now, self.apart.more, takes);
         }
         if apart {
             self.views[back].after = GraceReason::NoUpdate;
