@@ -96,9 +96,12 @@ fn unserved(world: &World) -> Vec<u32> {
     if served.len() == slices * world.config.services.len() as u32 {
         return Vec::new();
     }
+    // Only one side may serve if the secrets differ, even if a service's `hosts` are all on the other side.
+    let serving = world.hosts.iter().zip(&serves).find(|(_, slices)| !slices.is_empty());
     let is_healthy = |host: usize| {
         let h = &world.hosts[host];
         h.node.is_some()
+            && serving.is_none_or(|(other, _)| other.uses_old_secret == h.uses_old_secret)
             && !h.is_leaving()
             && !h.has_broken_client_path()
             && h.port == <(Impairment, Impairment)>::default()

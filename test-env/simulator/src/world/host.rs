@@ -123,7 +123,7 @@ pub struct Host {
     history: History,
     /// Whether the secret on the host's disk is outdated, and whether the running agent is using an outdated secret.
     pub(super) has_old_secret: bool,
-    pub(super) uses_old_secret: bool,
+    pub(crate) uses_old_secret: bool,
     /// For each peer, the earliest time at which the agent is notified again that its datagrams fail authentication.
     pub(super) unauthenticated_from: BTreeMap<usize, SimTime>,
     /// Time at which each of this host's reports was sent.
