@@ -22,7 +22,8 @@ pub enum Scenario {
     RouterLimitsPing,
     /// h1 loses power just after the router has stopped replying to ping.
     RouterStopsPing,
-    /// h1 loses power, and the router replies to only one ARP request or neighbour solicitation per second.
+    /// h1 loses power, and the router replies to only one ARP request or neighbour solicitation per second on the
+    /// hosts' network.
     RouterLimitsArp,
     /// h1 loses power on a network without a router, just after the only known neighbour was unplugged.
     NeighbourUnplugged,
@@ -69,8 +70,13 @@ impl Scenario {
                 &format!("icmp type echo-request {LIMIT}; icmpv6 type echo-request {LIMIT}"),
             ),
             Self::RouterLimitsArp => {
-                add_router_filter(lab, "arp", &format!("arp operation request {LIMIT}"))?;
-                add_router_filter(lab, "inet", &format!("icmpv6 type nd-neighbor-solicit {LIMIT}"))
+                // On other interfaces, the limit would keep the clients from resolving the router before any fault.
+                add_router_filter(lab, "arp", &format!("iifname eth0 arp operation request {LIMIT}"))?;
+                add_router_filter(
+                    lab,
+                    "inet",
+                    &format!("iifname eth0 icmpv6 type nd-neighbor-solicit {LIMIT}"),
+                )
             }
             Self::NeighbourUnplugged => lab.hosts().iter().try_for_each(|host| {
                 let known =
