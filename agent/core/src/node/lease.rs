@@ -23,7 +23,7 @@ use serde::Serialize;
 use super::membership::Peer;
 use super::{Action, Broken, Node, Partition};
 use crate::report::{HostState, ServingRole};
-use crate::time::Time;
+use crate::time::{Time, Timing};
 
 /// Tracks this host's heartbeats and the kernel's lease.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -69,6 +69,12 @@ impl Lease {
         let long_ago = self.first.filter(|&first| first <= seq).map(|_| Time::default());
         known.map(|&(_, at)| at).or(long_ago)
     }
+}
+
+/// Returns whether a peer with this basis could have taken over by `time`. It may have kept receiving our reports for a
+/// heartbeat or two after its last acknowledgement got through.
+pub(super) fn is_overdue(timing: &Timing, basis: Option<Time>, time: Time) -> bool {
+    basis.is_none_or(|basis| time >= basis + timing.expiry() + timing.heartbeat * 2)
 }
 
 impl Node {
@@ -190,12 +196,6 @@ impl Node {
         self.lease.granted.map(|granted| if soon { granted.min(now) } else { granted })
     }
 
-    /// Returns whether a peer with this basis could have taken over by `time`. It may have kept receiving our reports for a heartbeat or
-    /// two after its last acknowledgement got through.
-    pub(super) fn is_overdue(&self, basis: Option<Time>, time: Time) -> bool {
-        basis.is_none_or(|basis| time >= basis + self.timing.expiry() + self.timing.heartbeat * 2)
-    }
-
     /// Returns whether a peer could take over from us before we learn of it.
     fn limits_lease(&self, peer: &Peer, now: Time) -> bool {
         let silence = match self.is_rule_disabled(Broken::IgnoreSilentPeers) {
@@ -206,7 +206,7 @@ impl Node {
             peer.alive && (!peer.report.isolated || self.is_rule_disabled(Broken::WaitForIsolatedPeers));
         // If the peer would have taken over before we heard from it again, its first report may come from a host that
         // has since failed. A second one shows that it is running, however long the gap between the two.
-        let speaks = !self.is_overdue(peer.basis, peer.back)
+        let speaks = !is_overdue(&self.timing, peer.basis, peer.back)
             || peer.overdue_contacts > 1
             || peer.heard.since(peer.back) >= self.timing.heartbeat / 2;
         may_take_over

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::agreement::member;
 use super::config_groups::UnlistedHost;
+use super::lease::is_overdue;
 use super::peer_events::events_between;
 use super::{Broken, EARLY_HEARTBEAT_DIVISOR, Event, Node, Phase};
 use crate::report::{Extras, HostState, ReceivedReport, Report, ReportExtension, Stamp};
@@ -43,7 +44,7 @@ pub(super) struct Peer {
     /// [`Timing::silence_timeout`](crate::time::Timing::silence_timeout).
     pub back: Time,
     /// Number of times, up to two, that the peer was heard again after such a gap while it has been
-    /// [overdue](Node::is_overdue).
+    /// [overdue](is_overdue).
     pub overdue_contacts: u8,
     /// Whether the peer was heard from within the expiry period.
     pub alive: bool,
@@ -168,7 +169,7 @@ impl Node {
         let alive = report.state != HostState::Left && !isolated;
         let lost = report.isolated && old.is_some_and(|o| o.lost);
         let back = old.filter(|o| now.since(o.heard) < self.timing.silence_timeout()).map(|o| o.back);
-        let overdue_contacts = match self.is_overdue(basis, now) {
+        let overdue_contacts = match is_overdue(&self.timing, basis, now) {
             true => {
                 (same_incarnation.map_or(0, |o| o.overdue_contacts) + u8::from(back.is_none())).clamp(1, 2)
             }

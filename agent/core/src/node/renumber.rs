@@ -5,6 +5,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::sync::Arc;
 
+use super::lease::is_overdue;
 use super::membership::Peer;
 use super::{Checkpoint, Node};
 use crate::report::Stamp;
@@ -98,8 +99,9 @@ fn normalize_return_time(peer: &mut Peer, timing: &Timing, now: Time) {
         return;
     }
     (peer.back, peer.overdue_contacts) = (Time::default(), peer.overdue_contacts.min(1));
-    let would_have = timing.expiry() + timing.heartbeat * 2;
-    peer.basis = peer.basis.map(|basis| if now.since(basis) < would_have { basis } else { Time::default() });
+    if is_overdue(timing, peer.basis, now) {
+        peer.basis = peer.basis.and(Some(Time::default()));
+    }
 }
 
 fn visit_member_stamps(members: &BTreeMap<String, Member>, tell: &mut dyn FnMut(&str, Stamp)) {

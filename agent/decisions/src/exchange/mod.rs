@@ -257,9 +257,7 @@ impl Exchange {
     fn with_former_incarnations<'a>(&self, now: Time, report: &'a Report) -> Cow<'a, Report> {
         let mut report = Cow::Borrowed(report);
         for (host, peer) in &self.peers {
-            let lately = peer
-                .clock_rollback_at
-                .is_some_and(|at| now.since(at) <= self.timing.heartbeat * RECENT_HEARTBEATS);
+            let lately = happened_lately(&self.timing, now, peer.clock_rollback_at);
             let former = Stamp { incarnation: peer.newest.incarnation, seq: 0 };
             if lately && report.heard.get(host).is_none_or(|heard| *heard < former) {
                 report.to_mut().heard.insert(host.clone(), former);
@@ -291,9 +289,7 @@ impl Exchange {
     /// Detects hosts that receive our heartbeats but keep missing our body, which suggests a small MTU.
     fn detect_small_mtu(&mut self, now: Time) {
         for peer in self.peers.values_mut() {
-            let lately = peer
-                .last_received()
-                .is_some_and(|at| now.since(at) <= self.timing.heartbeat * RECENT_HEARTBEATS);
+            let lately = happened_lately(&self.timing, now, peer.last_received());
             let misses = peer.proven && lately && peer.missing_from(self.tag) == Some(Missing::Body);
             peer.missed = if misses { peer.missed.saturating_add(1) } else { 0 };
             if peer.missed >= TRIES {
@@ -318,9 +314,7 @@ impl Exchange {
         let (mut unreached, mut unknown) = (Vec::new(), Vec::new());
         // A switch may have started dropping some or all broadcasts.
         let is_silenced = |peer: &Peer| {
-            let lately = peer
-                .last_received()
-                .is_some_and(|at| now.since(at) <= self.timing.heartbeat * RECENT_HEARTBEATS);
+            let lately = happened_lately(&self.timing, now, peer.last_received());
             peer.proven && lately && !self.is_recent(now, peer.frame)
         };
         let are_silenced = !self.is_settling(now)
@@ -493,8 +487,7 @@ impl Exchange {
     }
 
     fn has_just_left(&self, now: Time, peer: &Peer) -> bool {
-        let lately =
-            peer.last_received().is_some_and(|at| now.since(at) <= self.timing.heartbeat * RECENT_HEARTBEATS);
+        let lately = happened_lately(&self.timing, now, peer.last_received());
         lately && peer.body.as_ref().is_some_and(|body| body.report.state == HostState::Left)
     }
 
@@ -537,6 +530,11 @@ impl Exchange {
         });
         better.take(RELAYS).count() < RELAYS
     }
+}
+
+/// Returns whether something happened within the last [`RECENT_HEARTBEATS`].
+fn happened_lately(timing: &Timing, now: Time, at: Option<Time>) -> bool {
+    at.is_some_and(|at| now.since(at) <= timing.heartbeat * RECENT_HEARTBEATS)
 }
 
 /// Returns the state of a host, creating it if necessary.
