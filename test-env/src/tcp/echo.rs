@@ -146,7 +146,8 @@ impl Worker {
         let mut buffer = [0; 512];
         if let Some(mut stream) = self.ended.get(&name) {
             if matches!(stream.read(&mut buffer), Ok(0) | Err(_)) {
-                self.ended.remove(&name);
+                let stream = self.ended.remove(&name);
+                self.close(stream);
             }
             return;
         }
@@ -159,7 +160,19 @@ impl Worker {
             Err(error) => error.kind() == ErrorKind::WouldBlock,
         };
         if !lives {
-            self.connections.remove(&name);
+            let stream = self.connections.remove(&name);
+            self.close(stream);
+        }
+    }
+
+    /// Stops watching a connection and closes it.
+    ///
+    /// Closing alone is not enough. A child process holds a copy of every descriptor until it calls `exec`, and epoll
+    /// keeps reporting the socket for that long. This thread would then spin, and starve both the child and the agents.
+    fn close(&self, stream: Option<TcpStream>) {
+        if let Some(stream) = stream {
+            // This fails only if the socket is not being watched.
+            let _ = self.epoll.delete(&stream);
         }
     }
 
@@ -168,14 +181,48 @@ impl Worker {
         if how == 0 {
             return;
         }
-        for (name, stream) in self.connections.drain() {
+        for (name, stream) in std::mem::take(&mut self.connections) {
             // If either call fails, the connection is already broken and its client knows that.
             if how == 2 {
                 // Closing with a linger time of zero sends a reset.
                 let _ = SockRef::from(&stream).set_linger(Some(std::time::Duration::ZERO));
             } else if stream.shutdown(Shutdown::Write).is_ok() {
                 self.ended.insert(name, stream);
+                continue;
             }
+            self.close(Some(stream));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn closed_connection_is_not_reported_while_a_copy_of_it_is_open() -> Result<()> {
+        for how in [0, 1, 2] {
+            let listener = TcpListener::bind("127.0.0.1:0")?;
+            let client = TcpStream::connect(listener.local_addr()?)?;
+            let (stream, _) = listener.accept()?;
+            let (name, mut copy) = (epoll_token(&stream), stream.try_clone()?);
+            let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
+            epoll.add(&stream, readable(&stream))?;
+            let mut worker = Worker {
+                number: 1,
+                epoll,
+                listeners: Vec::new(),
+                connections: HashMap::from([(name, stream)]),
+                ended: HashMap::new(),
+                shared: Arc::default(),
+            };
+            client.shutdown(Shutdown::Write)?;
+            assert_eq!(copy.read(&mut [0])?, 0);
+            worker.shared.cut.store(how, Ordering::Relaxed);
+            worker.close_all();
+            worker.echo(name);
+            assert_eq!(worker.epoll.wait(&mut [EpollEvent::empty()], 0u8)?, 0, "cut: {how}");
+        }
+        Ok(())
     }
 }
