@@ -2,7 +2,7 @@
 //!
 //! Their messages are unauthenticated, so they can only delay startup, and a serving host ignores them. While no host
 //! is serving, the sides take turns in order of host name. A side with more than half of the hosts does not wait for
-//! its turn.
+//! its turn, but like any other side it announces itself first and yields to a side that is already serving.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -49,9 +49,7 @@ impl Node {
     pub(super) fn wait_for_other_secret(&self, now: Time, missing: &[String]) -> Option<HoldReason> {
         let others = || self.secrets.unauthenticated.iter().filter(|(host, _)| missing.contains(host));
         let newest = others().map(|(_, other)| other.first_heard).max()?;
-        if self.is_majority(|_| true)
-            || self.membership.peers.values().any(|p| p.alive && p.report.state.is_serving())
-        {
+        if self.membership.peers.values().any(|p| p.alive && p.report.state.is_serving()) {
             return None;
         }
         let hosts: Vec<String> = others().map(|(host, _)| host.clone()).collect();
@@ -62,7 +60,10 @@ impl Node {
         // than that. Each turn ends with one expiry period as a candidate, which tells the hosts after us to keep
         // waiting.
         let turn = self.listening_period() + self.timing.silence_timeout();
-        let end = newest + (turn + self.expiry()) * ahead + turn;
+        let end = match self.is_majority(|_| true) {
+            true => newest,
+            false => newest + (turn + self.expiry()) * ahead + turn,
+        };
         if hosts.iter().any(|host| self.secrets.serving.contains_key(host)) || now + self.expiry() < end {
             return Some(HoldReason::Secret { hosts });
         }

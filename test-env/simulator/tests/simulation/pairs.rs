@@ -116,6 +116,22 @@ fn exactly_one_host_serves_when_they_boot_with_different_secrets() {
     }
 }
 
+/// Two of the four hosts are not a quorum, so ns0's turn comes first. The third one boots before, during or after it.
+#[test]
+fn late_quorum_does_not_serve_beside_a_host_with_an_old_secret() {
+    for late_ms in (3500..9000).step_by(100) {
+        let start = |ms, host| at(ms, Fault::Start { host, incarnation: Incarnation::Later });
+        let mut plan = vec![at(3000, Fault::OldSecret { host: 0 })];
+        plan.extend((0..4).map(|host| at(3000, Fault::PowerCut { host })));
+        plan.extend([start(3100, 0), start(3150, 1), start(3200, 2), start(late_ms, 3)]);
+        assert_eq!(
+            violations(2, None, &plan, &config(4, Partition::Serve)),
+            [],
+            "ns3 starts at {late_ms} ms"
+        );
+    }
+}
+
 #[test]
 fn newer_config_wins_whichever_host_boots_first() {
     for (config, first) in pairs(&[Router::Plain, Router::None]).zip([0, 1].into_iter().cycle()) {
