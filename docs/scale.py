@@ -58,8 +58,8 @@ def chart(lines, limits):
 def main():
     options = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     options.add_argument("--serve", type=float, default=9800, help="ns to answer a packet (a nameserver: 102,000 queries a second)")
-    options.add_argument("--reject", type=float, default=470, help="ns to reject a packet with nftables")
-    options.add_argument("--xdp", type=float, default=110, help="ns to reject a packet with XDP")
+    options.add_argument("--reject", type=float, default=1330, help="ns to reject a packet with nftables")
+    options.add_argument("--xdp", type=float, default=890, help="ns to reject a packet with XDP")
     options.add_argument("--size", type=int, default=80, help="bytes of a packet")
     options.add_argument("--out", default=pathlib.Path(__file__).with_suffix(".svg"), help="where the chart goes")
     told = options.parse_args()
