@@ -42,6 +42,11 @@ impl Service {
     pub fn shared(name: impl Into<String>) -> Self {
         Service { name: name.into(), serve_when_all_unhealthy: true, ..Service::default() }
     }
+
+    /// Returns whether the service is enabled and the config allows the configured host `host` to serve it.
+    pub(crate) fn is_assigned_to(&self, host: &str) -> bool {
+        self.mode != Mode::Off && (self.hosts.is_empty() || self.hosts.iter().any(|(name, _)| name == host))
+    }
 }
 
 /// The reason why a host owns no slices of a service. If several apply, the first in this order is reported.

@@ -338,11 +338,13 @@ impl Agent {
             BTreeMap::new()
         };
         for (host, part) in apart {
-            // If two hosts with different secrets are about to serve, the first by name takes precedence.
-            let is_ahead = part == ServingRole::Serving || host < self.configs.me.name;
-            if is_ahead && self.configs.active().host(&host).is_some() {
+            if self.configs.active().host(&host).is_some() {
                 self.other_secret_due = now + self.configs.active().timing.heartbeat;
-                self.handle(now, Input::ServingWithOtherSecret { host });
+                let input = match part {
+                    ServingRole::Serving => Input::ServingWithOtherSecret { host },
+                    _ => Input::CandidateWithOtherSecret { host },
+                };
+                self.handle(now, input);
             }
         }
         // An agent that has just started has received no messages yet.

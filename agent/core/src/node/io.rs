@@ -154,6 +154,12 @@ pub enum Input {
     },
     /// The kernel has been set up for the config of an [`Action::ConfigApplied`].
     ConfigInstalled,
+    /// A configured host is about to serve with a different secret. It is enough to report this once per
+    /// [`UNAUTHENTICATED_INTERVAL`](super::UNAUTHENTICATED_INTERVAL).
+    CandidateWithOtherSecret {
+        /// The host.
+        host: String,
+    },
 }
 
 /// An action for the caller. Actions must be carried out in the order in which they are returned.

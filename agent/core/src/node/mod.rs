@@ -287,6 +287,9 @@ impl Node {
             Input::ServingWithOtherSecret { host } => {
                 self.secrets.serving.insert(host, now);
             }
+            Input::CandidateWithOtherSecret { host } => {
+                self.secrets.candidates.insert(host, now);
+            }
             Input::OtherVersion { host, part, newer, .. } => {
                 self.handle_other_version(now, host, part, newer);
             }

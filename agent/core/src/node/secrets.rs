@@ -2,7 +2,7 @@
 //!
 //! Their messages are unauthenticated, so they can only delay startup, and a serving host ignores them. While no host
 //! is serving, the sides take turns in order of host name. A side with more than half of the hosts does not wait for
-//! its turn, but like any other side it announces itself first and yields to a side that is already serving.
+//! its turn or for candidates. It only waits long enough to notice a side that has just begun to serve.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -27,6 +27,8 @@ pub(super) struct OtherSecrets {
     pub unauthenticated: BTreeMap<String, OtherSecret>,
     /// The hosts that claim to be serving, and when that was last observed.
     pub serving: BTreeMap<String, Time>,
+    /// The hosts that claim to be about to serve, and when that was last observed.
+    pub candidates: BTreeMap<String, Time>,
 }
 
 impl OtherSecrets {
@@ -41,6 +43,7 @@ impl OtherSecrets {
         let is_recent = |at: Time| now.since(at) < expiry + UNAUTHENTICATED_INTERVAL;
         self.unauthenticated.retain(|_, other| is_recent(other.last_heard));
         self.serving.retain(|_, at| is_recent(*at));
+        self.candidates.retain(|_, at| is_recent(*at));
     }
 }
 
@@ -53,18 +56,25 @@ impl Node {
             return None;
         }
         let hosts: Vec<String> = others().map(|(host, _)| host.clone()).collect();
-        let our_first =
-            self.configured_peers().filter(|p| p.alive).map(|p| &p.report.host).fold(&self.me, Ord::min);
+        let our_peers = || self.configured_peers().filter(|p| p.alive).map(|p| &p.report.host);
+        let our_first = our_peers().fold(&self.me, Ord::min);
         let ahead = hosts.iter().filter(|host| *host < our_first).count() as u32;
         // A host that does not hear from us starts serving after its listening period, so the first turn must end later
         // than that. Each turn ends with one expiry period as a candidate, which tells the hosts after us to keep
         // waiting.
         let turn = self.listening_period() + self.timing.silence_timeout();
-        let end = match self.is_majority(|_| true) {
-            true => newest,
-            false => newest + (turn + self.expiry()) * ahead + turn,
+        let is_majority = self.is_majority(|_| true);
+        let end = if is_majority { newest } else { newest + (turn + self.expiry()) * ahead + turn };
+        // If two hosts are about to serve, the first by name takes precedence.
+        let takes_precedence = |host: &String| {
+            self.secrets.serving.contains_key(host)
+                || !is_majority && *host < self.me && self.secrets.candidates.contains_key(host)
         };
-        if hosts.iter().any(|host| self.secrets.serving.contains_key(host)) || now + self.expiry() < end {
+        // A side that no service lists would lock the other side out without serving anything.
+        let is_listed =
+            |host: &String| self.cluster.services.iter().any(|service| service.is_assigned_to(host));
+        let has_services = our_peers().chain([&self.me]).any(is_listed);
+        if hosts.iter().any(takes_precedence) || !has_services || now + self.expiry() < end {
             return Some(HoldReason::Secret { hosts });
         }
         let has_announced =

@@ -140,6 +140,9 @@ fn describe(input: &Input) -> String {
             format!("a datagram from the address of {host} failed authentication")
         }
         Input::ServingWithOtherSecret { host } => format!("{host} is serving with a different secret"),
+        Input::CandidateWithOtherSecret { host } => {
+            format!("{host} is about to serve with a different secret")
+        }
         Input::OtherVersion { host, part, newer, .. } => {
             let which = if *newer { "a newer" } else { "an older" };
             let what = match part {

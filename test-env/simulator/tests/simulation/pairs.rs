@@ -132,6 +132,38 @@ fn late_quorum_does_not_serve_beside_a_host_with_an_old_secret() {
     }
 }
 
+/// Cuts the power of four hosts, boots ns0 with an old secret and then the others after the given delays, and returns
+/// how many slices ns0 and the others own in the end.
+fn owned_after_boot_with_old_secret(config: &Config, delays_ms: [u64; 4]) -> (u32, u32) {
+    let mut world = converged_cluster(config);
+    world.inject_fault(Fault::OldSecret { host: 0 });
+    (0..4).for_each(|host| world.inject_fault(Fault::PowerCut { host }));
+    for (host, ms) in delays_ms.into_iter().enumerate() {
+        advance(&mut world, ms);
+        boot(&mut world, host);
+    }
+    advance(&mut world, 10_000);
+    let owned = owned(&world);
+    (owned[0], owned[1..].iter().sum())
+}
+
+#[test]
+fn quorum_takes_precedence_over_a_host_with_an_old_secret() {
+    for partition in [Partition::Serve, Partition::Majority] {
+        for ms in (0..600).step_by(100) {
+            let owned = owned_after_boot_with_old_secret(&config(4, partition), [0, ms, ms, ms]);
+            assert_eq!(owned, (0, 16), "{partition:?}, {ms} ms apart");
+        }
+    }
+}
+
+#[test]
+fn host_without_services_does_not_lock_out_hosts_with_another_secret() {
+    let mut config = config(4, Partition::Serve);
+    config.services[0].hosts = ["ns1", "ns2", "ns3"].map(|host| (host.into(), None)).into();
+    assert_eq!(owned_after_boot_with_old_secret(&config, [0, 50, 50, 8000]), (0, 16));
+}
+
 #[test]
 fn newer_config_wins_whichever_host_boots_first() {
     for (config, first) in pairs(&[Router::Plain, Router::None]).zip([0, 1].into_iter().cycle()) {
