@@ -37,6 +37,13 @@ pub enum Message {
         /// Whether the sender's version is newer than ours.
         newer: bool,
     },
+    /// An outdated report that acknowledges a later stamp than ours, because both hosts' clocks jumped backwards.
+    LaterIncarnation {
+        /// Sender of the report.
+        host: String,
+        /// The acknowledged stamp.
+        stamp: Stamp,
+    },
 }
 
 impl Message {
@@ -44,7 +51,7 @@ impl Message {
     pub fn host(&self) -> &str {
         match self {
             Message::Report(heard) => &heard.report.host,
-            Message::OtherVersion { host, .. } => host,
+            Message::OtherVersion { host, .. } | Message::LaterIncarnation { host, .. } => host,
         }
     }
 
@@ -52,6 +59,7 @@ impl Message {
     pub fn into_input(self) -> Input {
         match self {
             Message::Report(heard) => Input::ReportsReceived(vec![heard]),
+            Message::LaterIncarnation { stamp, .. } => Input::LaterIncarnation(stamp),
             Message::OtherVersion { host, stamp, part, newer } => {
                 Input::OtherVersion { host, stamp, part, newer }
             }

@@ -160,6 +160,8 @@ pub enum Input {
         /// The host.
         host: String,
     },
+    /// A peer whose own reports are outdated knows this host by a later stamp.
+    LaterIncarnation(Stamp),
 }
 
 /// An action for the caller. Actions must be carried out in the order in which they are returned.

@@ -290,6 +290,7 @@ impl Node {
             Input::CandidateWithOtherSecret { host } => {
                 self.secrets.candidates.insert(host, now);
             }
+            Input::LaterIncarnation(stamp) => self.handle_later_incarnation(now, stamp),
             Input::OtherVersion { host, part, newer, .. } => {
                 self.handle_other_version(now, host, part, newer);
             }

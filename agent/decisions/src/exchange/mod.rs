@@ -14,6 +14,7 @@ mod extension;
 mod fragments;
 mod heartbeat;
 mod peer;
+mod relaying;
 #[cfg(test)]
 mod tests;
 
@@ -38,8 +39,6 @@ use crate::message::{Header, MAX_PAYLOAD_LEN, Message, VERSION};
 /// How long a host must be silent, in half heartbeat intervals, before its messages count as missing. A single lost
 /// message is not enough.
 const MISSING_AFTER_HALF_BEATS: u32 = 5;
-/// Number of relays for each pair of hosts. There are two so that one of them can fail.
-const RELAYS: usize = 2;
 /// Number of hosts that get a datagram with each heartbeat, in round-robin order, while it is unknown whether our
 /// frames reach them.
 const UNKNOWN_BATCH: usize = 2;
@@ -268,7 +267,7 @@ impl Exchange {
 
     /// Returns the changes to put in the heartbeat for this report, creating a new body if necessary.
     fn changes(&mut self, report: &Report, more: &Additions) -> Option<Vec<u8>> {
-        let mut runs: Vec<RunId> = self.peers.values().filter_map(|peer| peer.run).collect();
+        let mut runs: Vec<RunId> = self.peers.values().flat_map(Peer::runs).collect();
         runs.sort_unstable();
         let runs = extension::append(runs, more);
         let fits = self.body.as_ref().filter(|body| body.runs == runs);
@@ -358,7 +357,7 @@ impl Exchange {
     }
 
     fn is_recent(&self, now: Time, heard: Option<Time>) -> bool {
-        heard.is_some_and(|at| now.since(at) <= self.timing.heartbeat * MISSING_AFTER_HALF_BEATS / 2)
+        is_recent(&self.timing, now, heard)
     }
 
     /// Returns the hosts that send frames but are not in the config. Their bodies reveal why.
@@ -392,21 +391,28 @@ impl Exchange {
         let host = header.host;
         let us = (self.me.as_str(), self.run);
         let peer = peer_mut(&mut self.peers, host)?;
+        let is_silent = !is_recent(&self.timing, now, peer.last_received());
         if header.version != self.version {
-            return self.handle_other_version(now, via, &header);
+            return self.handle_other_version(now, via, &header, is_silent);
         }
-        let (&kind, rest) = rest.split_first()?;
         if header.stamp.incarnation < peer.newest.incarnation && via != Via::AntiEntropy {
             // The sender's clock jumped backwards. Our report tells it its previous incarnation, so that it starts a
             // later one.
             self.body_sent = false;
             peer.clock_rollback_at = Some(now);
         }
+        if is_silent && header.stamp < peer.newest && via != Via::AntiEntropy {
+            // If our clock jumped backwards too, each host would ignore the other's request for a later incarnation.
+            // We therefore read the acknowledgement in such a message, and nothing else.
+            let outdated = peer.outdated_incarnation(host, header.stamp.incarnation);
+            handle_message(outdated, (now, via), &header, rest, us)?;
+            let stamp = outdated.take_report(now, self.timing.expiry())?.acknowledged?;
+            let message = Some(Message::LaterIncarnation { host: host.into(), stamp });
+            return (stamp > self.heartbeat.as_ref()?.stamp)
+                .then(|| Received { message, ..Received::default() });
+        }
         let known = peer.body.as_ref().map(|body| body.digest);
-        let is_news = match kind {
-            FRAGMENT => handle_fragment(peer, &header, rest, us)?,
-            _ => handle_heartbeat(peer, (now, via), &header, (kind, rest), us)?,
-        };
+        let is_news = handle_message(peer, (now, via), &header, rest, us)?;
         if is_news && !peer.proven && peer.missing_from(self.tag) == Some(Missing::Body) {
             // Our body shows the sender that we know its run ID. It can then prove that its messages were sent during
             // our run.
@@ -429,9 +435,14 @@ impl Exchange {
     }
 
     /// Records a message with a different protocol version, of which only the header can be decoded.
-    fn handle_other_version(&mut self, now: Time, via: Via<'_>, header: &Header<'_>) -> Option<Received> {
+    fn handle_other_version(
+        &mut self,
+        now: Time,
+        via: Via<'_>,
+        header: &Header<'_>,
+        is_silent: bool,
+    ) -> Option<Received> {
         let Header { version, part, stamp, host } = *header;
-        let is_silent = !self.is_recent(now, self.peers.get(host)?.last_received());
         let peer = self.peers.get_mut(host)?;
         // If the host has restarted after its clock jumped backwards, it cannot read our request to use later stamps.
         // Its own datagrams show that it is running, because the socket rejects replayed ones.
@@ -447,89 +458,11 @@ impl Exchange {
         let message = Message::OtherVersion { host: host.into(), stamp, part, newer: version > self.version };
         Some(Received { message: Some(message), ..Received::default() })
     }
+}
 
-    /// Relays a message from `sender` to the hosts that `sender` cannot reach.
-    fn relay_to_all(&self, now: Time, sender: &str, changed: bool, unicasts: &mut Vec<Unicast>) {
-        let Some(from) = self.peers.get(sender).filter(|_| !self.congested) else { return };
-        for (to, peer) in &self.peers {
-            let missing = peer.missing_from(from.tag);
-            if missing > Some(Missing::Body) && to != sender && self.is_relay(now, sender, to) {
-                let messages = from.relay(sender, changed || missing == Some(Missing::Everything));
-                unicasts.extend(messages.map(|messages| Unicast { to: to.clone(), messages }));
-            }
-        }
-    }
-
-    /// Sends a host the messages that it reports as missing: our body, and the messages of hosts that cannot reach it.
-    fn send_missing(&mut self, now: Time, to: &str, unicasts: &mut Vec<Unicast>) {
-        let misses_ours =
-            self.peers.get(to).is_some_and(|peer| peer.missing_from(self.tag) == Some(Missing::Body));
-        // The first host to request the body gets it immediately. The others get it with the next heartbeat.
-        if misses_ours && std::mem::take(&mut self.body_sent) {
-            let room = self.max_message_size(now);
-            let messages =
-                self.heartbeat.as_ref().map(|own| own.messages(&self.me, self.body.as_deref(), room));
-            unicasts.extend(messages.map(|messages| Unicast { to: to.into(), messages }));
-        }
-        let Some(peer) = self.peers.get(to) else { return };
-        for (sender, from) in &self.peers {
-            let missing = peer.missing_from(from.tag);
-            let lost = missing == Some(Missing::Everything) && !self.congested;
-            let relays = lost && self.is_recent(now, from.last_received()) && self.is_relay(now, sender, to);
-            // An agent that was restarting may have missed the final message of a departed host, which cannot resend
-            // it.
-            let repeats = missing == Some(Missing::Body) && self.has_just_left(now, from);
-            if (relays || repeats) && sender != to {
-                let messages = from.relay(sender, true);
-                unicasts.extend(messages.map(|messages| Unicast { to: to.into(), messages }));
-            }
-        }
-    }
-
-    fn has_just_left(&self, now: Time, peer: &Peer) -> bool {
-        let lately = happened_lately(&self.timing, now, peer.last_received());
-        lately && peer.body.as_ref().is_some_and(|body| body.report.state == HostState::Left)
-    }
-
-    /// Returns whether most hosts are missing many peers that we hear from.
-    ///
-    /// In that case the hosts are all starting together or are overloaded, and relaying would make things worse. If
-    /// only a few hosts are missing many peers, they need relays, because the other hosts' leases would expire without
-    /// their acknowledgements.
-    fn is_congested(&self, now: Time) -> bool {
-        let heard: Vec<&Peer> =
-            self.peers.values().filter(|peer| self.is_recent(now, peer.last_received())).collect();
-        let misses_many = |peer: &&&Peer| {
-            let lost = || heard.iter().filter(|from| peer.missing_from(from.tag) > Some(Missing::Body));
-            peer.missing.len() > MANY_MISSING && lost().count() > MANY_MISSING
-        };
-        heard.iter().filter(misses_many).count() * 2 > heard.len()
-    }
-
-    /// Returns whether this host must relay from `sender` to `to`. The relays are chosen from the hosts that hear from
-    /// both, preferring those with the best link from `sender`.
-    fn is_relay(&self, now: Time, sender: &str, to: &str) -> bool {
-        let Some((from, receiver)) = self.peers.get(sender).zip(self.peers.get(to)) else {
-            return false;
-        };
-        let order = |missing: Option<Missing>, tag: u16| (missing, tag ^ from.tag ^ receiver.tag);
-        let hears = |missing: Option<Missing>| missing < Some(Missing::Everything);
-        let reaches = |tag: u16| receiver.missing_from(tag) <= Some(Missing::Body);
-        let ours = self.missing(now, sender);
-        if !hears(ours) || !reaches(self.tag) || !self.is_recent(now, receiver.last_received()) {
-            return false;
-        }
-        let better = self.peers.iter().filter(|(name, peer)| {
-            let missing = peer.missing_from(from.tag);
-            name.as_str() != sender
-                && name.as_str() != to
-                && self.is_recent(now, peer.last_received())
-                && hears(missing)
-                && reaches(peer.tag)
-                && order(missing, peer.tag) < order(ours, self.tag)
-        });
-        better.take(RELAYS).count() < RELAYS
-    }
+/// Returns whether a message arrived so recently that the next one does not count as missing yet.
+fn is_recent(timing: &Timing, now: Time, heard: Option<Time>) -> bool {
+    heard.is_some_and(|at| now.since(at) <= timing.heartbeat * MISSING_AFTER_HALF_BEATS / 2)
 }
 
 /// Returns whether something happened within the last [`RECENT_HEARTBEATS`].
@@ -546,6 +479,21 @@ fn peer_mut<'a>(peers: &'a mut BTreeMap<String, Peer>, host: &str) -> Option<&'a
         peers.insert(host.into(), Peer::new(host));
     }
     peers.get_mut(host)
+}
+
+/// Processes the part of a message that follows its header. Returns whether it is the sender's latest heartbeat, or
+/// `None` if there is nothing more to do.
+fn handle_message(
+    peer: &mut Peer,
+    arrival: (Time, Via<'_>),
+    header: &Header<'_>,
+    rest: &[u8],
+    us: (&str, RunId),
+) -> Option<bool> {
+    match rest.split_first()? {
+        (&FRAGMENT, rest) => handle_fragment(peer, header, rest, us),
+        (&kind, rest) => handle_heartbeat(peer, arrival, header, (kind, rest), us),
+    }
 }
 
 /// Adds a body fragment. Returns `None` if the body is still incomplete, and otherwise `Some(false)`, because a
@@ -597,6 +545,7 @@ fn handle_heartbeat(
         peer.missing.sort_unstable();
         peer.heartbeat = Some(heartbeat);
         peer.delivered = false;
+        peer.outdated = None;
     }
     Some(is_news)
 }

@@ -45,6 +45,8 @@ pub struct Peer {
     /// When a message last arrived from an incarnation earlier than [`Self::newest`], which means that the host's clock
     /// jumped backwards.
     pub clock_rollback_at: Option<Time>,
+    /// An incarnation whose stamps are earlier than [`Self::newest`], with separate receive state for its messages.
+    pub outdated: Option<(u64, Box<Peer>)>,
     /// Whether the host has proved that its messages were sent during our run.
     pub proven: bool,
     pub run: Option<RunId>,
@@ -77,6 +79,7 @@ impl Peer {
             tag: tag(host),
             newest: Stamp::default(),
             clock_rollback_at: None,
+            outdated: None,
             proven: false,
             run: None,
             body: None,
@@ -93,6 +96,18 @@ impl Peer {
             small_mtu_until: None,
             missing: Vec::new(),
         }
+    }
+
+    /// Returns the receive state for an outdated incarnation, which replaces that of any other.
+    pub fn outdated_incarnation(&mut self, host: &str, incarnation: u64) -> &mut Peer {
+        self.outdated.take_if(|(known, _)| *known != incarnation);
+        &mut self.outdated.get_or_insert_with(|| (incarnation, Box::new(Peer::new(host)))).1
+    }
+
+    /// Returns the run IDs that we echo to prove to the host that our messages are fresh.
+    pub fn runs(&self) -> impl Iterator<Item = RunId> {
+        let outdated = self.outdated.as_ref().and_then(|(_, peer)| peer.run);
+        self.run.into_iter().chain(outdated.filter(|run| Some(*run) != self.run))
     }
 
     /// Returns which messages the host is missing from the sender with this tag, if any.

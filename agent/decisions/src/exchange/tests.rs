@@ -486,6 +486,35 @@ fn earlier_stamp_of_another_version_counts_only_in_a_datagram_from_a_silent_host
 }
 
 #[test]
+fn outdated_report_reveals_our_later_incarnation_only_if_it_is_fresh() {
+    let mut net = Net::new(2);
+    net.datagrams_cut = vec![(0, 1), (1, 0)];
+    net.heartbeats(5);
+    let before_restart = net.last.clone();
+    let restart = |net: &mut Net, n: usize, run| {
+        net.hosts[n] = net.start(n, run, 2);
+        net.reports[n].stamp = Stamp { incarnation: 500, seq: 0 };
+        net.reports[n].heard.clear();
+        before_restart.iter().for_each(|(from, _, message)| net.deliver(*from, n, true, message));
+    };
+    restart(&mut net, 0, 10);
+    restart(&mut net, 1, 11);
+    net.heartbeats(8);
+    net.frames_cut = vec![(0, 1)];
+    net.heartbeat();
+    let (_, _, frame) = net.last[0].clone();
+    let receive = |net: &mut Net| net.hosts[1].receive(at(net.now), Via::Frame, &frame)?.message;
+    let stamp = Stamp { incarnation: 1000, seq: 0 };
+    assert_eq!(receive(&mut net), Some(Message::LaterIncarnation { host: name(0), stamp }));
+
+    net.frames_cut.clear();
+    restart(&mut net, 1, 12);
+    net.frames_cut = vec![(0, 1)];
+    net.heartbeats(8);
+    assert_eq!(receive(&mut net), None, "the frame is a recording from before this run");
+}
+
+#[test]
 fn ignores_malformed_messages() {
     let mut net = Net::new(2);
     net.heartbeats(5);

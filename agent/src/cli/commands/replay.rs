@@ -143,6 +143,9 @@ fn describe(input: &Input) -> String {
         Input::CandidateWithOtherSecret { host } => {
             format!("{host} is about to serve with a different secret")
         }
+        Input::LaterIncarnation(stamp) => {
+            format!("a peer knows this host as incarnation {}", stamp.incarnation)
+        }
         Input::OtherVersion { host, part, newer, .. } => {
             let which = if *newer { "a newer" } else { "an older" };
             let what = match part {

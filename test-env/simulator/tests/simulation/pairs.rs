@@ -245,3 +245,23 @@ fn sparse_reports_of_a_joining_host_cause_no_duplicate_ownership() {
     ];
     assert_eq!(violations(300, None, &plan, &config(2, Partition::Serve)), []);
 }
+
+/// Delayed frames show each restarted host the other's previous, higher incarnation.
+#[test]
+fn hosts_find_each_other_after_both_clocks_were_set_back() {
+    for config in pairs(&ROUTERS) {
+        let mut world = converged_cluster(&config);
+        let before = owned(&world);
+        for (incarnation, ms) in [(Incarnation::Later, 5000), (Incarnation::Earlier, 0)] {
+            world.inject_fault(Fault::Link { from: 3, to: 3, loss: 0, late_ms: 200, ms: 300 });
+            advance(&mut world, 300);
+            for host in 0..2 {
+                world.inject_fault(Fault::Kill { host });
+                world.inject_fault(Fault::Start { host, incarnation });
+            }
+            advance(&mut world, ms);
+        }
+        advance(&mut world, 5000);
+        assert_eq!(owned(&world), before, "{config:?}");
+    }
+}
