@@ -35,7 +35,8 @@ const PER_SLICE: Duration = Duration::from_micros(30);
 pub(super) struct Pending {
     id: u64,
     pub(super) target: SliceStates,
-    acquired: u32,
+    /// The slices that the kernel does not accept until it has applied the change.
+    pub(super) acquiring: Claims,
     released: u32,
 }
 
@@ -132,9 +133,10 @@ impl Node {
         self.connections.update_from_kernel(now, &self.handover.held);
         if self.phase == Phase::Starting {
             self.start_listening(now);
-        } else if done.acquired + done.released > 0 {
+        } else if !done.acquiring.is_empty() || done.released > 0 {
+            let acquired = done.acquiring.values().map(SliceSet::len).sum();
             let owned = self.handover.held.values().map(|h| h.accepted.len()).sum();
-            self.emit(Event::SlicesMoved { acquired: done.acquired, released: done.released, owned });
+            self.emit(Event::SlicesMoved { acquired, released: done.released, owned });
         }
         self.outbox.queue_broadcast();
     }
@@ -390,12 +392,15 @@ impl Node {
     /// until the kernel confirms the change.
     pub(super) fn apply(&mut self, target: SliceStates) {
         let none = ServiceSlices::default();
-        let (mut acquired, mut given_up) = (0, Claims::new());
+        let (mut acquiring, mut given_up) = (Claims::new(), Claims::new());
         let services: BTreeSet<String> = target.keys().chain(self.handover.held.keys()).cloned().collect();
         for service in services {
             let before = self.handover.held.get(&service).unwrap_or(&none);
             let after = target.get(&service).unwrap_or(&none);
-            acquired += after.accepted.difference(&before.accepted).len();
+            let new = after.accepted.difference(&before.accepted);
+            if !new.is_empty() {
+                acquiring.insert(service.clone(), new);
+            }
             let still = after.incoming.union(&after.taking);
             let gone = before.accepted.difference(&after.accepted);
             if !gone.is_empty() {
@@ -411,7 +416,7 @@ impl Node {
                 *ready = ready.intersection(&still);
             }
         }
-        if acquired > 0 {
+        if !acquiring.is_empty() {
             // Notify hosts that relay to us before the kernel confirms, because this host may stop in the meantime.
             self.outbox.queue_broadcast();
         }
@@ -425,7 +430,7 @@ impl Node {
             slices: target.clone(),
             lease_until: self.lease.granted,
         }));
-        self.handover.pending = Some(Pending { id: self.handover.change_id, target, acquired, released });
+        self.handover.pending = Some(Pending { id: self.handover.change_id, target, acquiring, released });
     }
 }
 

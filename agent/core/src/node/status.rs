@@ -76,7 +76,12 @@ impl Node {
             let none = ServiceSlices::default();
             let held = self.handover.held.get(name).unwrap_or(&none);
             let mine = self.assigned_slices(name);
-            let moves = held.all_relaying().union(&held.incoming).union(&held.taking);
+            let acquiring = self.handover.pending.as_ref().and_then(|pending| pending.acquiring.get(name));
+            let moves = held
+                .all_relaying()
+                .union(&held.incoming)
+                .union(&held.taking)
+                .union(acquiring.unwrap_or(&none.accepted));
             let unsettled =
                 held.accepted.difference(&mine).union(&mine.difference(&held.accepted)).union(&moves).len();
             let (owned, moving) = (held.accepted.len(), held.connection_only_slices().len());

@@ -40,7 +40,7 @@ pub fn run(options: Options) -> Result<()> {
         plan.config.more = services_section(services);
         let file = lab.dir().join("new.yaml");
         fs::write(&file, plan.config.to_string())?;
-        // A host reports its slices before its kernel has them, so queries that are sent too early would be lost.
+        // Only the reload is measured, so the router has to have resolved the VIPs before.
         let (warm_up, started) = (Clients::start(lab.clients(), LOAD)?, Instant::now());
         lab.wait_until("every client is served", TIMEOUT, || Ok(warm_up.all_answered_since(started)))?;
         warm_up.stop()?;

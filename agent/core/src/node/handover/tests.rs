@@ -126,6 +126,18 @@ fn retries_rejected_kernel_change_after_one_heartbeat() {
 }
 
 #[test]
+fn acquired_slices_are_unsettled_until_the_kernel_confirms_them() {
+    let mut node = host(&["a", "c"]);
+    node.handover.stale = true;
+    node.hand_over(NOW, false, true);
+    let change = requested_change(&mut node).unwrap();
+    let service = node.status(NOW).services.remove(0);
+    assert!(service.owned > 0 && service.unsettled == service.owned, "{service:?}");
+    node.handle_commit(NOW, change.id, true);
+    assert_eq!(node.status(NOW).services[0].unsettled, 0);
+}
+
+#[test]
 fn only_one_kernel_change_is_in_flight() {
     let mut node = host(&["a", "c"]);
     let mut asks = |slices: &[u32], answered: u64| {
