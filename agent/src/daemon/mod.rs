@@ -243,7 +243,7 @@ async fn serve(
     conntrack::log_tracked_services(
         &setup::connection_tracking(config).services.into_iter().collect::<Vec<_>>(),
     );
-    conntrack::watch(context.warnings.clone())?;
+    tokio::spawn(conntrack::watch_boot_file(context.warnings.clone()));
 
     let start = StartParams {
         mac,

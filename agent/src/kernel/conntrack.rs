@@ -5,18 +5,15 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::thread;
 use std::time::Duration;
 
 use crate::control::messages::Conntrack;
 use crate::observe::conditions::codes::host::{CONNTRACK_FULL, RULES_SAVED_FOR_BOOT};
 use crate::observe::conditions::{ClientFault, KernelFault};
 use crate::observe::warnings::Warnings;
-use crate::util::error::Result;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of table checks between reads of the boot file, and the maximum number of bytes read from it.
-const BOOT_FILE_EVERY: u64 = 60;
+/// Interval between reads of the boot file, and the maximum number of bytes read from it.
+const BOOT_FILE_INTERVAL: Duration = Duration::from_secs(60);
 const BOOT_FILE_MAX: u64 = 16 << 20;
 /// Table usage, in percent, at which the warning is raised and below which it is cleared.
 const NEARLY_FULL: u64 = 90;
@@ -44,20 +41,13 @@ pub fn log_tracked_services(followed: &[String]) {
     );
 }
 
-/// Checks the table and the boot file periodically. It uses a separate thread so that the event loop never blocks on
-/// disk I/O.
-pub fn watch(warnings: Warnings) -> Result<()> {
-    let checks = move || {
-        for check in 0u64.. {
-            check_usage(table(), &warnings);
-            if check.is_multiple_of(BOOT_FILE_EVERY) {
-                let text = boot_text(Path::new(NFTABLES_CONF));
-                update_boot_file_warning(text.is_ok_and(|text| contains_our_rules(&text)), &warnings);
-            }
-            thread::sleep(CHECK_INTERVAL);
-        }
-    };
-    crate::util::runtime::thread("conntrack", checks).map(drop)
+/// Checks the boot file periodically, without blocking the event loop on disk I/O.
+pub async fn watch_boot_file(warnings: Warnings) {
+    let is_saved = || boot_text(Path::new(NFTABLES_CONF)).is_ok_and(|text| contains_our_rules(&text));
+    while let Ok(saved) = tokio::task::spawn_blocking(is_saved).await {
+        update_boot_file_warning(saved, &warnings);
+        tokio::time::sleep(BOOT_FILE_INTERVAL).await;
+    }
 }
 
 /// Reads a regular file up to the size limit. Does not block if the path is a FIFO.
@@ -70,7 +60,8 @@ fn boot_text(path: &Path) -> io::Result<String> {
     Ok(text)
 }
 
-fn check_usage(table: Option<Conntrack>, warnings: &Warnings) {
+/// Raises or clears the warning about a full table.
+pub(super) fn check_usage(table: Option<Conntrack>, warnings: &Warnings) {
     let Some(Conntrack { count, max }) = table.filter(|table| table.max > 0) else { return };
     if count >= max {
         warnings.raise(ClientFault::ConntrackFull { max });

@@ -11,7 +11,8 @@ use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
 };
 use netlink_packet_route::link::{
-    InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkXdp, MacVlanMode, XdpAttached,
+    AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    LinkXdp, MacVlanMode, XdpAttached,
 };
 use netlink_packet_route::neighbour::NeighbourFlags;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
@@ -57,6 +58,8 @@ pub struct Interface {
     pub carrier: bool,
     /// Whether ARP is enabled on the interface.
     pub arp: bool,
+    /// Whether the kernel generates an IPv6 link-local address for it, or would once it has IPv6.
+    pub generates_link_local: bool,
     /// MTU in bytes.
     pub mtu: u32,
     /// Link type, for virtual interfaces.
@@ -555,6 +558,8 @@ fn parse_interface(LinkMessage { header, attributes, .. }: &LinkMessage) -> Inte
     let lower = attribute!(attributes, LinkAttribute::Link).copied();
     let xdp = attribute!(attributes, LinkAttribute::Xdp).map_or(&[][..], Vec::as_slice);
     let native = xdp.contains(&LinkXdp::Attached(XdpAttached::Driver));
+    let ipv6 = attribute!(attributes, LinkAttribute::AfSpecUnspec)
+        .and_then(|it| attribute!(it, AfSpecUnspec::Inet6));
     Interface {
         index: header.index,
         name: attribute!(attributes, LinkAttribute::IfName).cloned().unwrap_or_default(),
@@ -562,6 +567,8 @@ fn parse_interface(LinkMessage { header, attributes, .. }: &LinkMessage) -> Inte
         up: flags.contains(LinkFlags::Up),
         carrier: flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
         arp: !flags.contains(LinkFlags::Noarp),
+        generates_link_local: ipv6
+            .is_none_or(|it| !it.contains(&AfSpecInet6::AddrGenMode(In6AddrGenMode::None))),
         mtu: attribute!(attributes, LinkAttribute::Mtu).copied().unwrap_or(0),
         kind: kind.cloned(),
         master: attribute!(attributes, LinkAttribute::Controller).copied(),

@@ -25,7 +25,7 @@ use super::link::{Events, Interface, Links, ServiceInterface};
 use super::membership::Membership;
 use super::routes::{self, Route};
 use super::sysctl_cache::SysctlCache;
-use super::{Kernel, not_routed, sysctl};
+use super::{Kernel, conntrack, not_routed, sysctl};
 use crate::config::instance::names;
 use crate::observe::conditions::codes::host::{INTERFACE_MISSING, IPV6_UNAVAILABLE};
 use crate::observe::conditions::codes::network::DATA_PATH_DOWN;
@@ -210,7 +210,14 @@ impl Kernel {
         }
         let (of_shared, mut of_service) = settings(&path.wanted, takes_v6);
         of_service.extend(forwarding(&path.wanted).await?);
-        if !path.settings.all_satisfied(of_shared.iter().chain(&of_service)) {
+        // Reading `addr_gen_mode` can busy-wait for a lock, so its value is taken from the interface's attributes.
+        let (modes, others): (Vec<_>, Vec<_>) =
+            of_shared.iter().chain(&of_service).partition(|it| sysctl::is_addr_gen_mode(&it.path));
+        let has_wrong_mode = |it: &ManagedInterface| {
+            it.device.generates_link_local
+                && modes.iter().any(|mode| mode.path.split('/').any(|part| part == it.name))
+        };
+        if all.iter().any(has_wrong_mode) || !path.settings.all_satisfied(others) {
             let mut sysctls = self.sysctls.lock();
             repairs.extend(sysctls.clear_global_overrides(&of_shared)?);
             repairs.extend(sysctls.apply(&of_service)?);
@@ -376,6 +383,7 @@ impl Kernel {
             outcome = self.ensure_with_retry(&mut path).await;
         }
         self.reverse_path.check(&self.warnings);
+        conntrack::check_usage(conntrack::table(), &self.warnings);
         let fought = path.interference.on;
         match &outcome {
             Ok(repairs) => {

@@ -1,4 +1,7 @@
 //! Reads and writes sysctls, and saves their original values so that they can be restored.
+//!
+//! Some sysctls need the kernel's RTNL lock, and the kernel busy-waits for it by restarting the system call. A real-time
+//! thread would then keep the lock's holder from running, so these accesses are made with normal priority.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -17,6 +20,7 @@ use crate::storage::files;
 use crate::storage::files::Origin;
 use crate::util::container::WRITABLE_SYSCTLS;
 use crate::util::error::Result;
+use crate::util::priority::without_realtime;
 
 /// The original values of changed sysctls that outlive the agent. They are stored in the run directory so that `onemac
 /// clean` can restore them after an agent is killed.
@@ -317,7 +321,14 @@ fn write_checked(setting: &Sysctl) -> Result<()> {
 /// Reads the current value of a sysctl.
 pub fn read(path: &str) -> Result<u32> {
     let full = Path::new("/proc/sys").join(path);
-    fs::File::open(&full).and_then(|file| read_value(&file)).map_err(cannot!("read {}", full.display()))
+    let read = || fs::File::open(&full).and_then(|file| read_value(&file));
+    let value = if is_addr_gen_mode(path) { without_realtime(read) } else { read() };
+    value.map_err(cannot!("read {}", full.display()))
+}
+
+/// Returns whether this is the only one of our sysctls that needs the RTNL lock even for reading.
+pub(super) fn is_addr_gen_mode(path: &str) -> bool {
+    path.ends_with("/addr_gen_mode")
 }
 
 /// Fails if bridges pass frames of a VIP's IP version to conntrack before the rules have looked up their slice. The rules
@@ -346,7 +357,7 @@ pub(super) fn read_value(file: &fs::File) -> io::Result<u32> {
 
 fn write(path: &str, value: u32) -> Result<()> {
     let full = Path::new("/proc/sys").join(path);
-    fs::write(&full, value.to_string()).map_err(|error| match error.kind() {
+    without_realtime(|| fs::write(&full, value.to_string())).map_err(|error| match error.kind() {
         ErrorKind::ReadOnlyFilesystem => {
             failed!("cannot write {}: {error}; {WRITABLE_SYSCTLS}", full.display())
         }

@@ -28,11 +28,37 @@ pub fn raise_above_other_threads() {
     let _ = schedule(PRIORITY + 1);
 }
 
+/// Runs `work` on a thread with normal priority and waits for it. Without a spare thread, it runs on this one.
+pub fn without_realtime<T: Send>(work: impl Fn() -> T + Sync) -> T {
+    std::thread::scope(|scope| {
+        // The stack is small because the agent locks its memory.
+        let spawned = std::thread::Builder::new().stack_size(128 << 10).spawn_scoped(scope, || {
+            let _ = onemac_checks::drop_realtime_priority();
+            work()
+        });
+        spawned.ok().and_then(|thread| thread.join().ok()).unwrap_or_else(&work)
+    })
+}
+
 fn schedule(priority: i32) -> std::io::Result<()> {
     let parameters = libc::sched_param { sched_priority: priority };
     // SAFETY: `parameters` is initialised and outlives the call, which does not retain the pointer.
     match unsafe { libc::sched_setscheduler(0, libc::SCHED_RR, &raw const parameters) } {
         0 => Ok(()),
         _ => Err(std::io::Error::last_os_error()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn only_the_given_work_loses_realtime_priority() {
+        // SAFETY: the call has no pointer arguments.
+        let policy = || unsafe { libc::sched_getscheduler(0) };
+        schedule(PRIORITY).unwrap();
+        assert_eq!((without_realtime(policy), policy()), (libc::SCHED_OTHER, libc::SCHED_RR));
     }
 }

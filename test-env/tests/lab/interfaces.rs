@@ -137,6 +137,7 @@ fn external_changes_to_vip_interface_are_repaired() -> Result<()> {
         "cd /proc/sys/net/ipv4/conf/eth0; echo 0 > arp_ignore; echo 0 > arp_announce",
         "cd /proc/sys/net/ipv6/conf/onemac0; echo 1 > disable_ipv6; echo 0 > disable_ipv6; echo 1 > accept_ra",
         "cd /proc/sys/net/ipv6/conf/onemac0; echo 1 > disable_ipv6; echo 0 > addr_gen_mode",
+        "echo 0 > /proc/sys/net/ipv6/conf/onemac0/addr_gen_mode",
     ];
     let hosts = scene.lab.hosts();
     let before =
