@@ -176,6 +176,12 @@ impl Plan<'_> {
             "A lease renewal from the agent, identified by its token. Store its time and drop the frame.",
             "the agent renews the lease",
             vec![
+                // The kernel tests the first bit inline, which spares other frames the slower comparison of the token.
+                Statement::Compare(
+                    Expr::Bits4(RawField { len: 4, ..token }, 0x8000_0000),
+                    Op::Ne,
+                    Value::Zero4,
+                ),
                 Statement::Compare(Expr::Raw(token), Op::Eq, Value::Raw(self.wanted.token.0.to_vec())),
                 Statement::Add(LEASE.into(), Expr::Raw(quantum)),
                 drop(),

@@ -212,9 +212,12 @@ impl Plan<'_> {
         let [(perhaps4, address4), (perhaps6, address6)] = addresses;
         let mut rules = Vec::new();
         let ports = !self.untracked_ports().is_empty();
-        let mut untracked = |perhaps: Option<Statement>, address, vips: &str, icmp| {
+        let mut untracked = |perhaps: Option<Statement>, address, only: Option<Value>, vips: &str, icmp| {
             let after_test = |rest: Vec<Statement>| perhaps.iter().cloned().chain(rest).collect();
-            let ours = Statement::In(Expr::Field(address), vips.into());
+            let ours = match only {
+                Some(vip) => Statement::Compare(Expr::Field(address), Op::Eq, vip),
+                None => Statement::In(Expr::Field(address), vips.into()),
+            };
             if ports {
                 rules.push(rule(
                     "A service that is not tracked.",
@@ -237,10 +240,10 @@ impl Plan<'_> {
             }
         };
         if !self.vips4.is_empty() {
-            untracked(perhaps4, address4, VIPS4, ICMP);
+            untracked(perhaps4, address4, self.only_vip(&self.vips4).map(Value::Ipv4), VIPS4, ICMP);
         }
         if !self.vips6.is_empty() {
-            untracked(perhaps6, address6, VIPS6, IPPROTO_ICMPV6);
+            untracked(perhaps6, address6, self.only_vip(&self.vips6).map(Value::Ipv6), VIPS6, IPPROTO_ICMPV6);
         }
         if let Some(gossip) = self.wanted.gossip {
             let (field, address) = match gossip.ip() {
