@@ -22,7 +22,7 @@ use proptest::prelude::*;
 #[test]
 #[ignore = "needs root"]
 fn text_and_netlink_install_identical_rules() {
-    for (name, mut wanted) in golden_cases() {
+    for (name, mut wanted) in example_states() {
         // The lease must not expire before it is listed, even on a heavily loaded machine.
         wanted.lease = wanted.lease.map(|_| lease());
         wanted.longest_lease = MAX_LEASE;
@@ -290,7 +290,7 @@ fn removes_unneeded_tables() {
 fn large_ruleset_installs_in_one_transaction() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
-        let (_, base) = golden_cases().pop().unwrap();
+        let (_, base) = example_states().pop().unwrap();
         let largest = DesiredState { slices: 4096, services: vec![catch_all().owning(0..4096)], ..base };
         let relayed = (0..4096).map(|n| (n, SliceState::Relaying(PEER)));
         let relayed = Service { slices: relayed.collect(), ..catch_all() };

@@ -77,7 +77,7 @@ fn saved_ruleset_loads_without_the_interface() {
 #[test]
 #[ignore = "needs root"]
 fn nft_listing_round_trips() {
-    for (name, wanted) in golden_cases() {
+    for (name, wanted) in example_states() {
         in_namespace(move || {
             let wanted = DesiredState { lease: None, second_mask: false, ..wanted };
             create_interfaces(&wanted);

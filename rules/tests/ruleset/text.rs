@@ -1,6 +1,6 @@
 //! Tests the text form of the ruleset against golden files and the documentation.
 
-use std::{fs, path::PathBuf};
+use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use crate::common::*;
 use onemac_rules::ruleset;
@@ -22,11 +22,15 @@ fn every_sysctl_is_documented() {
     }
 }
 
+/// The files let a reviewer see how a change affects the rules of a plain host, a relay and a director. All cases are
+/// also loaded into the kernel, by `text_and_netlink_install_identical_rules`.
+///
 /// `ONEMAC_GOLDEN=write cargo test -p onemac-rules --test ruleset text` rewrites the files.
 #[test]
 fn text_matches_golden_files() {
-    for (name, wanted) in golden_cases() {
-        let text = ruleset(&wanted).to_nft();
+    let cases = BTreeMap::from_iter(example_states());
+    for name in ["v4-v6", "relay", "director"] {
+        let text = ruleset(&cases[name]).to_nft();
         let path = golden(name);
         if std::env::var_os("ONEMAC_GOLDEN").is_some_and(|v| v == "write") {
             fs::write(&path, &text).unwrap();

@@ -287,12 +287,12 @@ pub fn token() -> Token {
 }
 
 /// Returns a lease with a fixed deadline at the end of 2096, so that it always renders the same.
-fn golden_lease() -> Lease {
+fn fixed_lease() -> Lease {
     Lease { timeout: MAX_LEASE, deadline_unix_ns: 4_007_750_399_123_456_789 }
 }
 
-/// Returns the cases that have golden files in tests/golden.
-pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
+/// Returns named states that together use every feature of the ruleset.
+pub fn example_states() -> Vec<(&'static str, DesiredState)> {
     let many: Vec<String> = (1..=24)
         .map(|n| format!("198.51.100.{n}"))
         .chain((1..=8).map(|n| format!("2001:db8:0:{n}::53")))
@@ -322,7 +322,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
             DesiredState {
                 slices: 16,
                 router: true,
-                lease: Some(golden_lease()),
+                lease: Some(fixed_lease()),
                 services: vec![Service {
                     routes: Some(Default::default()),
                     ..catch_all().owning([1, 6, 11])
@@ -346,7 +346,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
                     .into(),
                     ..catch_all()
                 }],
-                lease: Some(Lease { timeout: Duration::from_millis(800), ..golden_lease() }),
+                lease: Some(Lease { timeout: Duration::from_millis(800), ..fixed_lease() }),
                 longest_lease: Duration::from_millis(800),
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
@@ -354,7 +354,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
         (
             "v6",
             DesiredState {
-                lease: Some(golden_lease()),
+                lease: Some(fixed_lease()),
                 gossip: Some("[2001:db8::11]:7946".parse().unwrap()),
                 ..wanted(&["2001:db8::53"])
             },
@@ -365,7 +365,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
                 slices: 16,
                 services: services(),
                 remote_connections: remote_connections(),
-                lease: Some(golden_lease()),
+                lease: Some(fixed_lease()),
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
@@ -373,7 +373,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
         (
             "whole-address",
             DesiredState {
-                lease: Some(golden_lease()),
+                lease: Some(fixed_lease()),
                 slices: 16,
                 services: vec![
                     Service {
@@ -391,7 +391,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
         (
             "affinity",
             DesiredState {
-                lease: Some(golden_lease()),
+                lease: Some(fixed_lease()),
                 slices: 16,
                 services: services()
                     .into_iter()
@@ -405,7 +405,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
         (
             "track",
             DesiredState {
-                lease: Some(golden_lease()),
+                lease: Some(fixed_lease()),
                 slices: 16,
                 services: vec![
                     Service {
@@ -426,7 +426,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
         (
             "sessions",
             DesiredState {
-                lease: Some(golden_lease()),
+                lease: Some(fixed_lease()),
                 slices: 16,
                 remote_connections: remote_connections(),
                 services: vec![
@@ -442,14 +442,14 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
-        ("addresses", DesiredState { lease: Some(golden_lease()), slices: 16, ..by_address() }),
+        ("addresses", DesiredState { lease: Some(fixed_lease()), slices: 16, ..by_address() }),
         // A multicast cluster MAC, which no interface can have.
         (
             "igmp",
             DesiredState {
                 second_mask: true,
                 slices: 16,
-                lease: Some(golden_lease()),
+                lease: Some(fixed_lease()),
                 cluster_mac: MacAddr([0x01, 0x00, 0x5e, 0x7f, 2, 53]),
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
@@ -457,7 +457,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
         (
             "director",
             DesiredState {
-                lease: Some(golden_lease()),
+                lease: Some(fixed_lease()),
                 slices: 16,
                 services: services(),
                 forwards: forwards(),
@@ -469,7 +469,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
             "gateway",
             DesiredState {
                 second_mask: true,
-                lease: Some(golden_lease()),
+                lease: Some(fixed_lease()),
                 slices: 16,
                 // Use a single port, so that a reply identifies the port that its client connected to. A `dns` server
                 // replies from the same port.
@@ -508,7 +508,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
         (
             "gateway-ipvs",
             DesiredState {
-                lease: Some(golden_lease()),
+                lease: Some(fixed_lease()),
                 slices: 16,
                 services: services(),
                 forwards: forwards()
@@ -524,7 +524,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
         (
             "director-addresses",
             DesiredState {
-                lease: Some(golden_lease()),
+                lease: Some(fixed_lease()),
                 slices: 16,
                 services: by_address().services,
                 forwards: forwards()
@@ -539,7 +539,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
         (
             "marks",
             DesiredState {
-                lease: Some(golden_lease()),
+                lease: Some(fixed_lease()),
                 slices: 16,
                 forwards: ipvs_mark_forwards(&[("ns", 7), ("default", 8)]),
                 ..by_address()
@@ -549,7 +549,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
         (
             "director-all",
             DesiredState {
-                lease: Some(golden_lease()),
+                lease: Some(fixed_lease()),
                 slices: 16,
                 services: services(),
                 forwards: [Forwarding::Direct, Forwarding::Nat]
@@ -572,7 +572,7 @@ pub fn golden_cases() -> Vec<(&'static str, DesiredState)> {
         (
             "32-vips",
             DesiredState {
-                lease: Some(golden_lease()),
+                lease: Some(fixed_lease()),
                 slices: 1024,
                 services: vec![catch_all().owning((0..1024).step_by(4))],
                 ..wanted(&many)
