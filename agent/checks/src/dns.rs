@@ -261,11 +261,7 @@ pub(crate) mod fuzz;
 
 #[cfg(test)]
 mod tests {
-    use hickory_proto::op::OpCode;
-    use hickory_proto::rr::rdata::TXT;
-    use hickory_proto::rr::{RData, Record};
     use onemac_config::RecordType as Asked;
-    use onemac_testkit::fuzz::{self, Samples};
 
     use super::*;
 
@@ -299,21 +295,5 @@ mod tests {
         let deadline = Deadline::start(std::time::Duration::from_secs(5));
         let result = query_udp(Endpoints { from: address, to: address }, &query, expected, deadline).await;
         assert_eq!(result, Err("connection refused".to_owned()));
-    }
-
-    #[test]
-    fn handles_corrupted_responses() {
-        let question = DnsQuery::new("example.org", Asked::Txt).unwrap();
-        let mut answer = Message::response(question.id, OpCode::Query);
-        answer.add_query(question.query.clone());
-        let data = RData::TXT(TXT::new(vec!["served".into(), "by h1".into()]));
-        answer.add_answer(Record::from_rdata(question.query.name.clone(), 60, data));
-        let samples = Samples::new([answer.to_vec().unwrap(), question.bytes.clone()]);
-        fuzz::fuzz_bytes("DNS answers", &samples, |bytes| {
-            if let Some(answer) = question.parse_response(bytes) {
-                let _ =
-                    question.validate(&answer, Expected { rcode: Rcode::NoError, answer: Some("served") });
-            }
-        });
     }
 }

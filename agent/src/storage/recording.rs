@@ -160,7 +160,6 @@ mod tests {
     use onemac_core::node::{ConnectionTracking, Partition};
     use onemac_core::time::Timing;
     use onemac_core::view::{Cluster, ConfigId};
-    use onemac_testkit::fuzz::{self, Samples};
     use std::time::Duration;
 
     fn header() -> RunHeader {
@@ -247,17 +246,5 @@ mod tests {
         let first = decide(header().node());
         assert!(first.len() > 10);
         assert_eq!(decide(header().node()), first);
-    }
-
-    #[test]
-    fn damaged_recordings_do_not_panic() {
-        let mut recording = Vec::new();
-        let told = Entry::Input(Time(8), Input::Unauthenticated { host: "b".into() });
-        for entry in [Entry::Header(Box::new(header())), told] {
-            write(&mut recording, &entry, true).unwrap();
-        }
-        fuzz::fuzz_bytes("recordings", &Samples::new([recording]), |mut bytes| {
-            while let Ok(Some(_)) = next(&mut bytes) {}
-        });
     }
 }

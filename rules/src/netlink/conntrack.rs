@@ -297,7 +297,6 @@ fn attribute(mut list: &[u8], kind: u16) -> Option<&[u8]> {
 #[cfg(test)]
 #[cfg(target_endian = "little")]
 mod tests {
-    use onemac_testkit::fuzz::{self, Samples};
 
     use super::*;
 
@@ -432,16 +431,6 @@ mod tests {
             })
             .collect();
         assert_eq!(live, [0, 1, 2, 3, 4, 5, 6, 9]);
-    }
-
-    #[test]
-    fn corrupt_entries_do_not_panic() {
-        let samples = Samples::new([ESTABLISHED4, TIME_WAIT6].map(bytes));
-        let vip = "192.0.2.53".parse().unwrap();
-        fuzz::fuzz_bytes("entries of conntrack", &samples, |entry| {
-            let _ = connection(entry, NOW).and_then(|connection| connection.oriented_to_vip(&[vip]));
-            let _ = tuple_to_delete(entry, &[vip], &[FailedServer { address: vip, port: None, all: true }]);
-        });
     }
 }
 

@@ -4,10 +4,7 @@
 
 use std::net::IpAddr;
 
-use onemac_testkit::fuzz::{self, Samples};
-
 use super::*;
-use crate::socket::split;
 
 fn address(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -123,26 +120,4 @@ fn messages_round_trip() {
     assert_eq!(read_daemon(&sync_daemon(command::NEW_DAEMON, &daemon).attributes), Some(daemon));
     let set = Timeouts { tcp: 900, tcp_fin: 120, udp: 300 };
     assert_eq!(read_timeouts(&timeouts(set).attributes), set);
-}
-
-#[test]
-fn malformed_replies_do_not_panic() {
-    let daemon = SyncDaemon { role: SyncRole::Backup, interface: "eth1".into(), id: 3 };
-    let set = Timeouts { tcp: 900, tcp_fin: 120, udp: 300 };
-    let asked = [sync_daemon(command::NEW_DAEMON, &daemon), timeouts(set)];
-    let datagram = |message: Message| {
-        let length = 20 + message.attributes.len() as u32;
-        let header = [&length.to_ne_bytes()[..], &[0; 12], &[message.command, 1, 0, 0]].concat();
-        [header, message.attributes].concat()
-    };
-    let changes = changes();
-    let all = changes.iter().map(super::change).chain(asked).map(datagram);
-    fuzz::fuzz_bytes("answers of IPVS", &Samples::new(all), |mut datagram| {
-        while let Some((header, rest)) = split(datagram) {
-            datagram = rest;
-            let attributes = header.body.get(4..).unwrap_or_default();
-            let _ = (read_service(attributes), read_destination(attributes, false));
-            let _ = (read_daemon(attributes), read_timeouts(attributes));
-        }
-    });
 }
