@@ -11,6 +11,7 @@
 //! and [`Capture`] captures packets.
 
 mod agent;
+pub mod applications;
 mod arrivals;
 mod background_sender;
 mod bind_mounts;

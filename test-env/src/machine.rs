@@ -59,7 +59,8 @@ pub(crate) struct Disturbance {
 
 impl Disturbance {
     pub fn watch() -> Result<Self> {
-        Ok(Self { stills: StallMonitor::start()?, dropped: backlog_drops()? })
+        // Many tests watch at once, and a finer resolution would itself load the machine.
+        Ok(Self { stills: StallMonitor::with_resolution(STALL / 20)?, dropped: backlog_drops()? })
     }
 
     /// Stops watching, and describes the disturbance if there was one.

@@ -65,7 +65,7 @@ pub fn logged_since(host: &Host, length: usize) -> Result<Vec<String>> {
     Ok(new.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect())
 }
 
-/// Detects stalls by measuring how late a 1 ms sleep wakes up on each CPU. The threads run at a higher priority than
+/// Detects stalls by measuring how late a short sleep wakes up on each CPU. The threads run at a higher priority than
 /// all ordinary processes.
 #[derive(Debug)]
 pub struct StallMonitor {
@@ -74,11 +74,15 @@ pub struct StallMonitor {
 }
 
 impl StallMonitor {
-    /// Starts measuring.
+    /// Starts measuring, with a resolution of 1 ms.
     ///
     /// # Errors
     /// Returns an error if the available CPUs cannot be determined.
     pub fn start() -> Result<Self> {
+        Self::with_resolution(Duration::from_millis(1))
+    }
+
+    pub(crate) fn with_resolution(resolution: Duration) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let ours = sched_getaffinity(Pid::from_raw(0))?;
         let processors = (0..CpuSet::count()).filter(|n| ours.is_set(*n).unwrap_or(false));
@@ -92,8 +96,8 @@ impl StallMonitor {
                 let mut longest = Duration::ZERO;
                 while !stop.load(Ordering::Relaxed) {
                     let before = Instant::now();
-                    sleep(Duration::from_millis(1));
-                    longest = longest.max(before.elapsed());
+                    sleep(resolution);
+                    longest = longest.max(before.elapsed().saturating_sub(resolution));
                 }
                 longest
             })

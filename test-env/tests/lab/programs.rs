@@ -35,8 +35,6 @@ fn scripts_document_their_options() {
 #[ignore = "needs the binaries of the other crates: cargo build --workspace"]
 fn other_binaries_document_their_options() {
     let help = |name| checked_help(&Path::new(LAB).with_file_name(name), &[]);
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("bench/reject");
-    assert_eq!(options(&checked_help(&script, &[])), options(&help("onemac-bench")));
     help("onemac-sim");
     help("onemac-explore");
 }

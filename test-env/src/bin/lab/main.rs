@@ -2,6 +2,7 @@
 //!
 //! The scripts `test-env/demo`, `test-env/upgrade` and `test-env/bench/*` install what a subcommand needs, build it and run it.
 
+mod applications;
 mod connections;
 mod crowd;
 mod demo;
@@ -18,6 +19,7 @@ mod listing;
 mod pair;
 mod power_cut;
 mod queries;
+mod reject;
 mod relay;
 mod reload;
 mod scale;
@@ -36,6 +38,7 @@ use clap::Parser;
 #[derive(Parser)]
 #[command(name = "onemac-lab")]
 enum Command {
+    Applications(applications::Options),
     Connections(connections::Options),
     Crowd(crowd::Options),
     Demo(demo::Options),
@@ -50,6 +53,7 @@ enum Command {
     Listing(listing::Options),
     Pair(pair::Options),
     Queries(queries::Options),
+    Reject(reject::Options),
     Relay(relay::Options),
     Reload(reload::Options),
     Scale(scale::Options),
@@ -70,6 +74,7 @@ fn main() -> ExitCode {
 fn run(command: Command) -> Result<ExitCode> {
     let success = |()| ExitCode::SUCCESS;
     match command {
+        Command::Applications(options) => applications::run(options).map(success),
         Command::Connections(options) => connections::run(options),
         Command::Crowd(options) => crowd::run(options).map(success),
         Command::Demo(options) => Ok(demo::run(options)),
@@ -84,6 +89,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Listing(options) => listing::run(options).map(success),
         Command::Pair(options) => pair::run(options).map(success),
         Command::Queries(options) => queries::run(options).map(success),
+        Command::Reject(options) => reject::run(options),
         Command::Relay(options) => relay::run(options).map(success),
         Command::Reload(options) => reload::run(options).map(success),
         Command::Scale(options) => scale::run(options).map(success),

@@ -6,8 +6,9 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 
 use anyhow::{Context, Result};
+use nix::libc;
 
-use crate::lab;
+use super::lab;
 
 /// A tap device in the caller's network namespace. It is removed on drop.
 pub struct Tap {

@@ -9,11 +9,11 @@ use nix::time::{ClockId, clock_gettime};
 use onemac_testkit::progress;
 use serde_json::Value;
 
-use crate::bpf::Action;
-use crate::contender::{CLIENTS, Contender, ObserverHook, PROBED_CLIENTS, RejectedClients, client};
-use crate::frame::{self, Transport};
-use crate::injector::Injector;
-use crate::lab::{self, INTERFACE, Lab};
+use super::bpf::Action;
+use super::contender::{CLIENTS, Contender, ObserverHook, PROBED_CLIENTS, RejectedClients, client};
+use super::frame::{self, Transport};
+use super::injector::Injector;
+use super::lab::{self, INTERFACE, Lab};
 
 /// Parameters of a measurement.
 #[derive(Clone, Copy, Debug)]

@@ -20,21 +20,17 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
-use clap::Parser;
+use clap::Args;
 use onemac_testkit::{progress, say};
 
-use crate::contender::Contender;
-use crate::frame::Transport;
-use crate::lab::Lab;
-use crate::measure::RunParams;
+use self::contender::Contender;
+use self::frame::Transport;
+use self::lab::Lab;
+use self::measure::RunParams;
 
-/// Command-line arguments.
-#[derive(Parser, Debug)]
-#[command(
-    name = "reject",
-    about = "Measures the nanoseconds per rejected packet and checks them against the targets"
-)]
-struct Args {
+/// Measures the nanoseconds per rejected packet and checks them against the targets.
+#[derive(Args)]
+pub struct Options {
     /// Print the results as JSON instead of a table.
     #[arg(long)]
     json: bool,
@@ -74,19 +70,7 @@ struct Args {
     tries: Vec<PathBuf>,
 }
 
-fn main() -> ExitCode {
-    match run(&Args::parse()) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("reject: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-/// Returns true if every target was met or the targets were not checked.
-fn run(args: &Args) -> Result<bool> {
+pub fn run(args: Options) -> Result<ExitCode> {
     ensure!((1..=256).contains(&args.batch), "--batch {}: must be 1 to 256", args.batch);
     ensure!(args.rounds > 0 && args.frames > 0, "--rounds and --frames must be at least 1");
     let _line = progress::show();
@@ -125,5 +109,5 @@ fn run(args: &Args) -> Result<bool> {
     } else {
         say!("{}", outcome.table().trim_end());
     }
-    Ok(outcome.passed())
+    Ok(if outcome.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -3,11 +3,11 @@
 use anyhow::{Context, Result};
 use serde_json::json;
 
-use crate::contender::{
+use super::contender::{
     BARE, MANY_SERVICES, MANY_SERVICES_CATCH_ALL, ONE_SERVICE, ONEMAC, ONEMAC_FEW_SLICES, ONEMAC_MANY_SLICES,
     ONEMAC_MANY_VIPS, TWO_SERVICES, TWO_SERVICES_CATCH_ALL, XT_CLUSTER, XT_CLUSTER_EMULATED,
 };
-use crate::measure::{Measurement, RunParams};
+use super::measure::{Measurement, RunParams};
 
 /// Maximum cost, as a multiple of the bare drop rule.
 const MAX_RATIO_TO_BARE: f64 = 1.35;
@@ -183,7 +183,7 @@ impl Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frame::Transport;
+    use crate::reject::frame::Transport;
 
     const EFFORT: RunParams = RunParams { rounds: 1, frames: 1, batch: 1, transport: Transport::Udp };
 

@@ -8,12 +8,12 @@ use std::os::fd::AsFd;
 
 use anyhow::Result;
 
-use crate::bpf::{self, Action, Program};
-use crate::contender::Contender;
-use crate::frame::{self, Transport};
-use crate::lab::Lab;
-use crate::measure::cpu_ns;
-use crate::tap::Tap;
+use super::bpf::{self, Action, Program};
+use super::contender::Contender;
+use super::frame::{self, Transport};
+use super::lab::Lab;
+use super::measure::cpu_ns;
+use super::tap::Tap;
 
 /// Traffic for one contender.
 pub enum Injector<'a> {

@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result};
 use onemac_rules::{DesiredState, Lease, Probes, Protocol, Service, SliceState, ruleset};
 
-use crate::lab::{self, CLUSTER_MAC, INTERFACE, INTERFACE_MAC, MULTICAST_MAC, VIP4, VIP6};
-use crate::product::{ClusterSize, OnemacCli};
+use super::lab::{self, CLUSTER_MAC, INTERFACE, INTERFACE_MAC, MULTICAST_MAC, VIP4, VIP6};
+use super::product::{ClusterSize, OnemacCli};
 
 /// Contender names that the performance targets refer to.
 pub const BARE: &str = "bare ingress drop";

@@ -4,10 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use serde_json::Value;
 
-use crate::lab::{self, INTERFACE};
+use super::lab::{self, INTERFACE};
 
 /// The host whose rules are measured, and the list of live hosts. Each host owns a quarter of the slices.
 const HOST: &str = "a";
@@ -45,13 +45,7 @@ impl OnemacCli {
     /// # Errors
     /// Returns an error if the binary is missing or the configuration cannot be written.
     pub fn new(shape: &ClusterSize) -> Result<OnemacCli> {
-        let beside = std::env::current_exe().context("finding this program")?.with_file_name("onemac");
-        let binary = std::env::var_os("ONEMAC_BIN").map_or(beside, PathBuf::from);
-        ensure!(
-            binary.is_file(),
-            "{} is not there: `cargo build --release -p onemac`, or name it in ONEMAC_BIN",
-            binary.display()
-        );
+        let binary = onemac_test_env::binary()?;
         let name = format!("onemac-bench-{}-{}-{}", std::process::id(), shape.slices, shape.vips4.len());
         let directory = std::env::temp_dir().join(name);
         std::fs::create_dir(&directory).with_context(|| format!("making {}", directory.display()))?;

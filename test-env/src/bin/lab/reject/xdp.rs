@@ -12,13 +12,13 @@ use anyhow::{Result, ensure};
 use onemac_rules::{Affinity, DesiredState, Service};
 use onemac_xdp::XdpFilter;
 
-use crate::bpf;
-use crate::contender::{self, CLIENTS, SLICES, client};
-use crate::frame::frame;
-use crate::lab::{CLUSTER_MAC, Lab, VIP4, VIP6};
-use crate::measure::{Measurement, RunParams, cpu_ns, run_interleaved};
-use crate::report::{Target, ratio};
-use crate::tap::Tap;
+use super::bpf;
+use super::contender::{self, CLIENTS, SLICES, client};
+use super::frame::frame;
+use super::lab::{CLUSTER_MAC, Lab, VIP4, VIP6};
+use super::measure::{Measurement, RunParams, cpu_ns, run_interleaved};
+use super::report::{Target, ratio};
+use super::tap::Tap;
 
 /// Maximum cost, as a multiple of the drop-only program.
 const MAX_RATIO_TO_BARE: f64 = 1.6;

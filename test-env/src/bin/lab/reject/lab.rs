@@ -12,8 +12,8 @@ use onemac_testkit::Netns;
 pub use onemac_testkit::command::run;
 pub use onemac_testkit::netns::sysctl;
 
-use crate::bpf;
-use crate::tap::Tap;
+use super::bpf;
+use super::tap::Tap;
 
 /// The interface that receives the frames.
 pub const INTERFACE: &str = "service";
