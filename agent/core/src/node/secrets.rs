@@ -56,9 +56,14 @@ impl Node {
             return None;
         }
         let hosts: Vec<String> = others().map(|(host, _)| host.clone()).collect();
-        let our_peers = || self.configured_peers().filter(|p| p.alive).map(|p| &p.report.host);
-        let our_first = our_peers().fold(&self.me, Ord::min);
-        let ahead = hosts.iter().filter(|host| *host < our_first).count() as u32;
+        // A side that no service lists gets no turn, because it would lock the others out without serving anything.
+        let is_listed =
+            |host: &&String| self.cluster.services.iter().any(|service| service.is_assigned_to(host));
+        let our_peers = self.configured_peers().filter(|p| p.alive).map(|p| &p.report.host);
+        let Some(our_first) = our_peers.chain([&self.me]).filter(is_listed).min() else {
+            return Some(HoldReason::Secret { hosts });
+        };
+        let ahead = hosts.iter().filter(is_listed).filter(|host| *host < our_first).count() as u32;
         // A host that does not hear from us starts serving after its listening period, so the first turn must end later
         // than that. Each turn ends with one expiry period as a candidate, which tells the hosts after us to keep
         // waiting.
@@ -70,11 +75,7 @@ impl Node {
             self.secrets.serving.contains_key(host)
                 || !is_majority && *host < self.me && self.secrets.candidates.contains_key(host)
         };
-        // A side that no service lists would lock the other side out without serving anything.
-        let is_listed =
-            |host: &String| self.cluster.services.iter().any(|service| service.is_assigned_to(host));
-        let has_services = our_peers().chain([&self.me]).any(is_listed);
-        if hosts.iter().any(takes_precedence) || !has_services || now + self.expiry() < end {
+        if hosts.iter().any(takes_precedence) || now + self.expiry() < end {
             return Some(HoldReason::Secret { hosts });
         }
         let has_announced =
