@@ -70,10 +70,12 @@ impl Node {
         let turn = self.listening_period() + self.timing.silence_timeout();
         let is_majority = self.is_majority(|_| true);
         let end = if is_majority { newest } else { newest + (turn + self.expiry()) * ahead + turn };
-        // If two hosts are about to serve, the first by name takes precedence.
+        // If two hosts are about to serve, the first by name takes precedence. An unlisted host ranks no higher than
+        // its side, because the other side does not yield to it.
+        let is_ahead = |host: &String| is_listed(&host) && host < our_first.max(&self.me);
         let takes_precedence = |host: &String| {
             self.secrets.serving.contains_key(host)
-                || !is_majority && *host < self.me && self.secrets.candidates.contains_key(host)
+                || !is_majority && is_ahead(host) && self.secrets.candidates.contains_key(host)
         };
         if hosts.iter().any(takes_precedence) || now + self.expiry() < end {
             return Some(HoldReason::Secret { hosts });
