@@ -1,4 +1,4 @@
-# Fast failover: the clients of a failed host are served again in about 0.3 s (0.4 s with 64 services).
+# Fast failover: the clients of a failed host are served again in about 0.3 s (longer with many services).
 #
 # A short lease needs hosts that never stall. If the agent is not scheduled for 200 ms, its lease may expire and the host
 # then stops serving. Keep the default timing on busy hosts and virtual machines.

@@ -125,7 +125,8 @@ impl Condition {
                     "messages from {} fail authentication because the cluster secret differs",
                     hosts.join(", ")
                 ),
-                "copy the correct secret file there, then run `systemctl restart onemac` there",
+                "find out which host has the outdated secret, which may be this one; copy the current secret file to it, \
+                 then run `systemctl restart onemac` there",
             ),
             Self::RejectedDatagrams { forged, replayed, unknown, last_sender } => Text::new(
                 format!(
