@@ -64,6 +64,7 @@ fn invariants_hold_with_delayed_reports_and_changes() {
 }
 
 #[test]
+#[ignore = "slow; test-env/test runs it"]
 fn invariants_hold_with_any_single_fault() {
     assert_invariants_hold(&config(1, &FaultKind::ALL, false));
 }
@@ -74,6 +75,7 @@ fn invariants_hold_with_two_report_or_kernel_faults() {
 }
 
 #[test]
+#[ignore = "slow; test-env/test runs it"]
 fn handover_survives_lost_report_or_rejected_change() {
     assert_invariants_hold(&config(1, &[FaultKind::Loss, FaultKind::Refusal], true));
 }

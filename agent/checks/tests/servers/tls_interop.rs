@@ -124,6 +124,7 @@ fn with_client(cert: &str, key: Option<&str>) -> TlsOptions {
 }
 
 #[tokio::test]
+#[ignore = "needs the openssl command"]
 async fn unusual_servers_pass_with_and_without_verification() {
     let pki = Pki::new();
     for (key, extensions, options) in [
@@ -143,6 +144,7 @@ async fn unusual_servers_pass_with_and_without_verification() {
 }
 
 #[tokio::test]
+#[ignore = "needs the openssl command"]
 async fn obsolete_server_error_suggests_verify_false() {
     let pki = Pki::new();
     pki.issue("server", "ca", "rsa:1024", SAN);
@@ -154,6 +156,7 @@ async fn obsolete_server_error_suggests_verify_false() {
 }
 
 #[tokio::test]
+#[ignore = "needs the openssl command"]
 async fn rare_certificate_errors_are_readable() {
     let pki = Pki::new();
     pki.issue("server", "ca", P256, "-addext extendedKeyUsage=clientAuth");
@@ -169,6 +172,7 @@ async fn rare_certificate_errors_are_readable() {
 }
 
 #[tokio::test]
+#[ignore = "needs the openssl command"]
 async fn intermediate_certificate_can_be_the_ca_file() {
     let pki = Pki::new();
     pki.issue("intermediate", "ca", P256, "-addext basicConstraints=CA:TRUE");
@@ -178,6 +182,7 @@ async fn intermediate_certificate_can_be_the_ca_file() {
 }
 
 #[tokio::test]
+#[ignore = "needs the openssl command"]
 async fn client_certificate_is_presented_and_a_rejection_is_reported() {
     let pki = Pki::new();
     pki.issue("server", "ca", P256, SAN);
@@ -202,6 +207,7 @@ async fn client_certificate_is_presented_and_a_rejection_is_reported() {
 }
 
 #[tokio::test]
+#[ignore = "needs the openssl command"]
 async fn unusable_client_key_is_explained() {
     let pki = Pki::new();
     pki.issue("server", "ca", P256, SAN);

@@ -22,6 +22,7 @@ fn series(seeds: u64) -> Series {
 }
 
 #[test]
+#[ignore = "slow; test-env/test runs it"]
 fn invariants_hold_in_two_thousand_runs() {
     let summary = run_all(&Series { max_violations: 20, ..series(2000) }, |_| {});
     // Two runs show a limit that docs/safety.md lists: behind a router that rate-limits ARP, hosts recover late from a

@@ -91,6 +91,7 @@ fn scenarios_detect_disabled_rules() {
 }
 
 #[test]
+#[ignore = "slow; test-env/test runs it"]
 fn random_runs_detect_remaining_disabled_rules() {
     assert_detected(|rule| scenario(rule).is_none() && !TESTED_ELSEWHERE.contains(&rule));
 }
