@@ -69,10 +69,19 @@ impl Node {
     pub(super) fn may_decide(&self, now: Time) -> bool {
         let lately = |p: &Peer| p.basis.is_some_and(|basis| basis + self.timing.lease > now);
         self.partition == Partition::Majority
-            || self.is_majority(lately)
-            || self.missing_hosts_lack_majority() && self.membership.live_peers().all(lately)
+            || self.is_majority(|p| lately(p) && !self.has_just_restarted(p, now))
+            || self.missing_hosts_lack_majority(now) && self.membership.live_peers().all(lately)
             || now >= self.may_decide_alone_at()
             || self.is_rule_disabled(Broken::TakesOverUnannounced)
+    }
+
+    /// Returns whether a peer's previous incarnation may still support the lease of a host that the new one has not
+    /// heard from yet. Its vote for a view without that host then proves nothing.
+    fn has_just_restarted(&self, peer: &Peer, now: Time) -> bool {
+        let agreed = || self.quorum.consensus.as_ref()?.members.get(&peer.report.host);
+        peer.report.state == HostState::Joining
+            && now.since(peer.constant_since) < self.timing.expiry()
+            && agreed().is_some_and(|member| member.incarnation != peer.stamp.incarnation)
     }
 
     /// Records the current view as the latest one that all of its members agreed on.
@@ -92,15 +101,15 @@ impl Node {
     /// Hosts that were already down do not count towards their leases, and one that returns does not count for another
     /// expiry period. A host that has left or is isolated holds no slices, but its last acknowledgements may still
     /// support another host's lease.
-    fn missing_hosts_lack_majority(&self) -> bool {
+    fn missing_hosts_lack_majority(&self, now: Time) -> bool {
         let Some(view) = &self.quorum.consensus else { return false };
         let of_view = || self.membership.peers.iter().filter(|(host, _)| view.members.contains_key(*host));
-        let missing = || of_view().map(|(_, p)| p).filter(|p| !p.alive);
+        let missing = || of_view().map(|(_, p)| p).filter(|p| !p.alive || self.has_just_restarted(p, now));
         let holds_nothing = |p: &Peer| match p.report.state {
             HostState::Joining => p.report.isolated,
             state => state == HostState::Left,
         };
-        let mut holding = missing().filter(|p| !holds_nothing(p)).peekable();
+        let mut holding = missing().filter(|p| !p.alive && !holds_nothing(p)).peekable();
         let are_few = holding.peek().is_none() || missing().count() * 2 <= self.cluster.hosts.len();
         are_few && holding.all(|p| p.report.view == Some(view.id))
     }

@@ -290,3 +290,19 @@ fn restart_behind_a_slow_and_lossy_link_causes_no_duplicate_ownership() {
     found.retain(|violation| violation.severity == Severity::Safety);
     assert_eq!(found, []);
 }
+
+/// Host ns2 hears no peer and has announced a takeover. Host ns1, which supported ns0's lease, restarts and hears ns2 first.
+#[test]
+fn vote_of_a_restarted_host_does_not_cut_the_notice_period_short() {
+    for hosts in [3, 4] {
+        let plan = [
+            at(3000, cut(&[0, 3][..hosts - 2], &[2], 1500)),
+            at(3000, cut(&[1], &[2], 880)),
+            at(3870, cut(&[0, 3][..hosts - 2], &[1], 100)),
+            at(3879, Fault::PowerCut { host: 1 }),
+            at(3880, Fault::Start { host: 1, incarnation: Incarnation::Later }),
+        ];
+        let found = violations(50, None, &plan, &config(hosts, Partition::Serve));
+        assert_eq!(found, [], "{hosts} hosts");
+    }
+}
