@@ -50,32 +50,32 @@ impl OtherSecrets {
 impl Node {
     /// Returns the hold reason if this joining host must wait for `missing` hosts that use a different secret.
     pub(super) fn wait_for_other_secret(&self, now: Time, missing: &[String]) -> Option<HoldReason> {
-        let others = || self.secrets.unauthenticated.iter().filter(|(host, _)| missing.contains(host));
+        // A host that no service lists, such as a witness, serves nothing. It neither blocks a side nor wins for one.
+        let is_listed =
+            |host: &&String| self.cluster.services.iter().any(|service| service.is_assigned_to(host));
+        let others = || {
+            self.secrets.unauthenticated.iter().filter(|(host, _)| missing.contains(host) && is_listed(host))
+        };
         let newest = others().map(|(_, other)| other.first_heard).max()?;
-        if self.membership.peers.values().any(|p| p.alive && p.report.state.is_serving()) {
+        if self.membership.live_peers().any(|p| p.report.state.is_serving() && is_listed(&&p.report.host)) {
             return None;
         }
         let hosts: Vec<String> = others().map(|(host, _)| host.clone()).collect();
-        // A side that no service lists gets no turn, because it would lock the others out without serving anything.
-        let is_listed =
-            |host: &&String| self.cluster.services.iter().any(|service| service.is_assigned_to(host));
         let our_peers = self.configured_peers().filter(|p| p.alive).map(|p| &p.report.host);
         let Some(our_first) = our_peers.chain([&self.me]).filter(is_listed).min() else {
             return Some(HoldReason::Secret { hosts });
         };
-        let ahead = hosts.iter().filter(is_listed).filter(|host| *host < our_first).count() as u32;
+        let ahead = hosts.iter().filter(|host| *host < our_first).count() as u32;
         // A host that does not hear from us starts serving after its listening period, so the first turn must end later
         // than that. Each turn ends with one expiry period as a candidate, which tells the hosts after us to keep
         // waiting.
         let turn = self.listening_period() + self.timing.silence_timeout();
         let is_majority = self.is_majority(|_| true);
         let end = if is_majority { newest } else { newest + (turn + self.expiry()) * ahead + turn };
-        // If two hosts are about to serve, the first by name takes precedence. An unlisted host ranks no higher than
-        // its side, because the other side does not yield to it.
-        let is_ahead = |host: &String| is_listed(&host) && host < our_first.max(&self.me);
+        // If two hosts are about to serve, the first by name takes precedence.
         let takes_precedence = |host: &String| {
             self.secrets.serving.contains_key(host)
-                || !is_majority && is_ahead(host) && self.secrets.candidates.contains_key(host)
+                || !is_majority && *host < self.me && self.secrets.candidates.contains_key(host)
         };
         if hosts.iter().any(takes_precedence) || now + self.expiry() < end {
             return Some(HoldReason::Secret { hosts });

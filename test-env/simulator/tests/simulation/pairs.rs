@@ -161,7 +161,24 @@ fn quorum_takes_precedence_over_a_host_with_an_old_secret() {
 fn host_without_services_does_not_lock_out_hosts_with_another_secret() {
     let mut config = config(4, Partition::Serve);
     config.services[0].hosts = ["ns1", "ns2", "ns3"].map(|host| (host.into(), None)).into();
-    assert_eq!(owned_after_boot_with_old_secret(&config, [0, 50, 50, 8000]), (0, 16));
+    for delays_ms in [[0, 50, 50, 8000], [0, 8000, 50, 50]] {
+        assert_eq!(owned_after_boot_with_old_secret(&config, delays_ms), (0, 16), "{delays_ms:?}");
+    }
+}
+
+/// The witness ns2 boots first, and the host with the old secret serves before ns1 boots.
+#[test]
+fn witness_does_not_let_a_host_serve_beside_one_with_another_secret() {
+    let mut config = config(3, Partition::Serve);
+    config.services[0].hosts = ["ns0", "ns1"].map(|host| (host.into(), None)).into();
+    let mut world = converged_cluster(&config);
+    world.inject_fault(Fault::OldSecret { host: 0 });
+    (0..3).for_each(|host| world.inject_fault(Fault::PowerCut { host }));
+    for host in [2, 0, 1] {
+        boot(&mut world, host);
+        advance(&mut world, 8000);
+    }
+    assert_eq!(owned(&world), [16, 0, 0]);
 }
 
 #[test]
