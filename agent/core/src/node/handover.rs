@@ -250,6 +250,10 @@ impl Node {
             }
         }
         self.keep_relaying(service, held, &mut next);
+        if self.yields() {
+            // A handover between outvoted hosts never completes, and would keep the winning hosts from serving.
+            (next.incoming, next.relaying) = Default::default();
+        }
         // While we relay a slice, we also forward the packets that another host relays to us for it.
         next.incoming = next.incoming.difference(&next.accepted).difference(&next.all_relaying());
         next.taking = next.accepted.intersection(&others.relayed_to_us);

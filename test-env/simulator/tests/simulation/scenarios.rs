@@ -291,6 +291,13 @@ fn restart_behind_a_slow_and_lossy_link_causes_no_duplicate_ownership() {
     assert_eq!(found, []);
 }
 
+/// After a power cut, ns3 is handing slices to ns2 when three hosts with a newer config outvote both.
+#[test]
+fn handover_between_outvoted_hosts_does_not_block_the_others() {
+    let config = Config::from_seed(203_008_153, None, None);
+    assert_eq!(run(&config, &onemac_sim::fault::plan(&config), false).violation, None);
+}
+
 /// Host ns2 hears no peer and has announced a takeover. Host ns1, which supported ns0's lease, restarts and hears ns2 first.
 #[test]
 fn vote_of_a_restarted_host_does_not_cut_the_notice_period_short() {
