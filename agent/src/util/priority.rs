@@ -36,7 +36,10 @@ pub fn without_realtime<T: Send>(work: impl Fn() -> T + Sync) -> T {
             let _ = onemac_checks::drop_realtime_priority();
             work()
         });
-        spawned.ok().and_then(|thread| thread.join().ok()).unwrap_or_else(&work)
+        match spawned {
+            Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+            Err(_) => work(),
+        }
     })
 }
 
