@@ -25,11 +25,14 @@ impl SysctlCache {
     }
 
     fn is_met(&mut self, setting: &Sysctl) -> Option<bool> {
+        let Some(own) = self.read(&setting.path) else {
+            return Some(setting.optional && !Path::new("/proc/sys").join(&setting.path).exists());
+        };
         let all = match &setting.combined_with {
             Some(all) => Some(self.read(all)?),
             None => None,
         };
-        Some(setting.is_met(self.read(&setting.path)?, all))
+        Some(setting.is_met(own, all))
     }
 
     fn read(&mut self, path: &str) -> Option<u32> {
@@ -73,6 +76,8 @@ mod tests {
             reason: "",
         };
         let mut open = SysctlCache::default();
+        assert!(!open.all_satisfied([&wanted]), "the interface does not exist yet");
+        assert!(open.all_satisfied([&Sysctl { optional: true, ..wanted.clone() }]));
         set("default", "0");
         ip("link add name a type veth peer name b");
         for (own, all, is_met) in [("1", "0", true), ("0", "0", false), ("1", "0", true), ("1", "2", false)] {
