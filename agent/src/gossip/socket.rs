@@ -22,6 +22,8 @@ use crate::util::clock;
 
 /// Maximum size of a UDP payload over IPv4, in bytes.
 pub const DATAGRAM_MAX: usize = 65_507;
+/// Time without authentication failures from an address after which the next one is logged.
+const UNAUTHENTICATED_LOG_GAP: Duration = Duration::from_secs(60);
 
 /// Send buffer size in bytes. Datagrams for hosts that do not respond to ARP stay in this buffer, so it must hold three
 /// seconds of traffic for each of 63 peers. That is about 60 datagrams per peer at 2 KiB each, including kernel
@@ -235,7 +237,14 @@ impl GossipSocket {
             Verified::Forged => {
                 self.counts.forged.fetch_add(1, Ordering::Relaxed);
                 let mut reported = self.reported.lock();
-                if reported.get(&from).is_none_or(|at| now.since(*at) >= UNAUTHENTICATED_INTERVAL) {
+                let quiet = reported.get(&from).map_or(Duration::MAX, |at| now.since(*at));
+                if quiet >= UNAUTHENTICATED_LOG_GAP {
+                    tracing::warn!(
+                        "datagrams from {host} ({from}) fail authentication; check that both hosts have the same secret \
+                         file"
+                    );
+                }
+                if quiet >= UNAUTHENTICATED_INTERVAL {
                     reported.insert(from, now);
                     let _ = queue.try_send(Incoming::Unauthenticated(host.clone()));
                 }

@@ -82,6 +82,11 @@ fn exactly_one_host_serves_when_both_boot_with_different_secrets() -> Result<()>
     std::thread::sleep(std::time::Duration::from_secs(6));
     let status = lab.host(waiting).status()?;
     ensure!(owned(lab.host(waiting)) == 0 && status["problems"].to_string().contains("secret"), "{status}");
+    let log = lab.host(serving).agent_log(1000);
+    ensure!(
+        log.matches("fail authentication; check").count() == 1,
+        "the mismatch must be logged once:\n{log}"
+    );
     lab.host(serving).power_off()?;
     wait_served_by(&lab, &[waiting], &clients(&lab))?;
     watch.stop()?.ensure_no_duplicates("with different secrets")
