@@ -43,6 +43,15 @@ pub struct Host {
     programs: Mutex<Processes>,
 }
 
+impl Drop for Host {
+    /// Prints the agent's log before it is deleted. Nextest shows this output only if the test fails.
+    fn drop(&mut self) {
+        if std::env::var_os("NEXTEST").is_some() && self.agent_log_path().exists() {
+            eprintln!("End of the agent's log on {}:\n{}", self.name(), self.agent_log(40));
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 struct Processes {
     agent: Option<Agent>,
