@@ -136,7 +136,7 @@ impl Node {
         (self.agreement.view_seq, self.agreement.complete_view_seq) = (seq_limit + 1, seq_limit + 1);
         // The previous agent may have been in contact with a majority until just now.
         self.quorum.majority_heard = now;
-        if members.len() < self.cluster.hosts.len() {
+        if !self.cluster.hosts.keys().all(|host| members.contains_key(host)) {
             self.checkpoints.unproven_until = Some(now + self.timing.expiry());
         }
         self.agreement.view = Some(View::new(&self.cluster, members));

@@ -5,11 +5,13 @@
 //! lease is based on the agent's own report, never on the kernel's response.
 //!
 //! With [`Partition::Serve`], the lease requires acknowledgements from a majority, and from every peer that may take
-//! over without a majority. These are the peers that report having no majority, and those whose release does not
-//! support majorities. A host without a majority needs an acknowledgement from every live peer that it has heard from
-//! within half a lease. A peer that has been silent for longer is either down or cut off in both directions. The latter
-//! is a network partition, in which each side serves. A peer that we hear from but that does not acknowledge us may be
-//! about to take over, so the lease expires before it can.
+//! over without a majority. These are the peers that report having no majority, those that were removed from the
+//! config, and those whose release does not support majorities.
+//!
+//! A host without a majority needs an acknowledgement from every live peer that it has heard from within half a lease. A
+//! peer that has been silent for longer is either down or cut off in both directions. The latter is a network partition,
+//! in which each side serves. A peer that we hear from but that does not acknowledge us may be about to take over, so the
+//! lease expires before it can.
 //!
 //! With [`Partition::Majority`], the lease requires acknowledgements from enough hosts to serve without the others, and
 //! no peer is excluded for being silent.
@@ -164,7 +166,9 @@ impl Node {
 
     fn may_take_over_without_majority(&self, peer: &Peer) -> bool {
         let joins = peer.report.state == HostState::Joining;
-        peer.report.candidate || joins || self.protocol_version(&peer.report.host) < 8
+        // A removed host may be given a config in which our majority is not one.
+        let is_removed = !self.cluster.hosts.contains_key(&peer.report.host);
+        peer.report.candidate || joins || is_removed || self.protocol_version(&peer.report.host) < 8
     }
 
     /// Returns the earliest time at which a peer that has acknowledged us may take over.

@@ -131,9 +131,9 @@ impl Node {
             .map(|basis| basis + self.notice_period())
     }
 
-    /// Returns whether our view contains all hosts.
+    /// Returns whether our view contains exactly the configured hosts.
     pub(super) fn view_is_complete(&self) -> bool {
-        self.agreement.view.as_ref().is_some_and(|view| view.members.len() == self.cluster.hosts.len())
+        self.agreement.view.as_ref().is_some_and(|view| view.members.keys().eq(self.cluster.hosts.keys()))
     }
 
     /// Returns how long a host must report that it has no majority before taking over from one. After this time, even a
@@ -230,5 +230,14 @@ mod tests {
             ["a", "c"].iter().for_each(|name| peer(&mut node, name).basis = Some(NOW - ms(answered_ago)));
             assert_eq!(node.may_decide(NOW), may_decide);
         }
+    }
+
+    #[test]
+    fn removed_host_does_not_complete_a_view_that_lacks_its_replacement() {
+        let mut node = host(&["a", "c"]);
+        assert!(node.view_is_complete());
+        node.cluster.hosts.remove("c");
+        node.cluster.hosts.insert("d".into(), 1);
+        assert!(!node.view_is_complete());
     }
 }

@@ -298,6 +298,13 @@ fn handover_between_outvoted_hosts_does_not_block_the_others() {
     assert_eq!(run(&config, &onemac_sim::fault::plan(&config), false).violation, None);
 }
 
+/// Host ns1 is removed from a pair, ns0 stops, and ns1 is added back while ns0's lease is still running.
+#[test]
+fn host_that_is_added_back_waits_for_the_lease_of_the_last_host() {
+    let config = Config::from_seed(221_030_319, Some(2), None);
+    assert_eq!(run(&config, &onemac_sim::fault::plan(&config), false).violation, None);
+}
+
 /// Host ns2 hears no peer and has announced a takeover. Host ns1, which supported ns0's lease, restarts and hears ns2 first.
 #[test]
 fn vote_of_a_restarted_host_does_not_cut_the_notice_period_short() {

@@ -69,6 +69,16 @@ fn majority_lease_needs_acks_from_peers_that_can_take_over_alone() {
     }
 }
 
+#[test]
+fn majority_lease_needs_acks_from_a_removed_host() {
+    for peers in [&["a"][..], &["a", "c"]] {
+        let mut node = host(peers);
+        node.cluster.hosts.remove("a");
+        peer(&mut node, "a").basis = Some(NOW - ms(700));
+        assert_eq!(proven(&node), Some(100), "{peers:?}");
+    }
+}
+
 /// `a` reports that it has no majority, and may or may not have to give notice before taking over.
 #[test]
 fn majority_lease_expires_before_minority_takes_over() {
