@@ -200,6 +200,11 @@ impl Reachability {
         PerVersion { v4: any(false), v6: any(true) }
     }
 
+    /// Whether a router may be rate-limiting ARP. A limit that is used up can also keep it from replying at all.
+    pub(crate) fn may_limit_arp(&self) -> bool {
+        self.routers().any(|(address, router)| address.is_ipv4() && !router.has_passed_calibration())
+    }
+
     /// Records which routers reply to another host that has not found them rate-limited.
     pub(crate) fn record_peer_results(&mut self, now: Time, replies_to_peer: impl Fn(IpAddr) -> bool) {
         for (address, target) in &mut self.targets {
@@ -336,6 +341,7 @@ impl Reachability {
             return Vec::new();
         }
         let router = self.routers.get(self.rounds % self.routers.len().max(1)).copied();
+        let router = router.filter(|it| self.is_checking() || !self.targets[it].needs_backoff(now));
         self.rounds += 1;
         let neighbour = self.current_neighbour().filter(|it| self.needs_neighbours() && Some(*it) != router);
         let round: Vec<IpAddr> = router.into_iter().chain(neighbour).collect();

@@ -33,6 +33,9 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(500);
 /// Interval between requests for a VIP of the first and second IP version, and the interval while this host is joining.
 const REQUEST_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
 const JOINING_INTERVAL: Duration = Duration::from_millis(300);
+/// Average interval between ARP requests, for all VIPs together, if a router may limit ARP. The requests are broadcast, so they
+/// can count towards its limit.
+const RATE_LIMITED_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a foreign host continues to be reported after its last reply.
 const FOREIGN_HOST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between proofs while a peer is not acknowledging this host, in case ARP is all that the peer receives.
@@ -204,14 +207,21 @@ impl ResolutionMonitor {
         // Every host has to process the requests of all hosts that start at the same time, so slow down in large
         // clusters.
         let joining = JOINING_INTERVAL * (config.hosts.len().div_ceil(LARGE_CLUSTER) as u32).min(3);
-        for vip in config.vips.iter().take(ADDRESSES_MAX) {
+        let vips = config.vips.iter().take(ADDRESSES_MAX);
+        // The report of a foreign host would expire between slow requests.
+        let backs_off = local.agent.reachability.may_limit_arp() && self.foreign_host.is_none();
+        let slow = RATE_LIMITED_INTERVAL * vips.clone().filter(|vip| vip.is_ipv4()).count() as u32;
+        for vip in vips {
             let version = version_of(vip);
             let Some((source, owner)) = local.request_source(version) else { continue };
             let probe = self.vip_probes.entry(*vip).or_default();
             if probe.owner != owner {
                 *probe = VipProbe { owner, ..VipProbe::default() };
             }
-            let steady = REQUEST_INTERVALS[usize::from(Some(version) != first)];
+            let steady = match version {
+                IpVersion::V4 if backs_off => slow,
+                _ => REQUEST_INTERVALS[usize::from(Some(version) != first)],
+            };
             if probe.tracker.poll_request(local.now, if local.is_joining() { joining } else { steady }) {
                 requests.push(Transmit { kind: FrameKind::Request, source, vip: *vip });
                 if probe.owner.is_none() {

@@ -17,6 +17,8 @@ const LATE_REPLIES: Duration = Duration::from_millis(500);
 const STALE: Duration = Duration::from_secs(10);
 /// Number of replies after which a burst tests again whether the machine rate-limits ARP.
 const CALIBRATE_EVERY: u32 = 64;
+/// Minimum time between a reply from a rate-limited machine and the next regular probe.
+const BACKOFF: Duration = Duration::from_secs(3);
 
 /// A router or a neighbour.
 #[derive(Clone, Copy, Debug, Default)]
@@ -113,6 +115,13 @@ impl Target {
     /// Whether it ignored a calibration burst. A link that fails during a calibration has the same effect.
     pub fn is_rate_limited(&self) -> bool {
         self.rate_limited_since.is_some()
+    }
+
+    /// Whether regular probes should pause, so that the kernel and other machines get their share of a rate limit.
+    pub fn needs_backoff(&self, now: Time) -> bool {
+        self.is_rate_limited()
+            && self.failing_since.is_none()
+            && self.last_reply.is_some_and(|reply| now.since(reply) < BACKOFF)
     }
 
     /// Whether it has replied to all calibration bursts.

@@ -20,6 +20,17 @@ impl Host {
         host
     }
 
+    /// Returns a host whose router has replied at most twice per second for a minute.
+    fn behind_rate_limit() -> Self {
+        let mut host = Host::new();
+        let mut last_reply = 0;
+        for _ in 0..6000 {
+            let ms = host.ms;
+            host.run(10, |_| ms >= last_reply + 500 && std::mem::replace(&mut last_reply, ms) < ms);
+        }
+        host
+    }
+
     fn new() -> Self {
         let timing = Timing { heartbeat: Duration::from_millis(100), lease: Duration::from_millis(800) };
         let mut reachability = Reachability::new(timing);
@@ -108,16 +119,27 @@ fn self_check_is_inconclusive_if_router_failed_before_peer() {
 
 #[test]
 fn self_check_is_inconclusive_if_router_rate_limits_bursts() {
-    let mut host = Host::new();
-    let mut last_reply = 0;
-    for _ in 0..6000 {
-        let ms = host.ms;
-        host.run(10, |_| ms >= last_reply + 500 && std::mem::replace(&mut last_reply, ms) < ms);
-    }
+    let mut host = Host::behind_rate_limit();
     assert_eq!(host.reachability.rate_limited_routers(), PerVersion { v4: true, v6: false });
     host.hear_peer();
     host.run(200, |_| false);
     assert_eq!(host.verdict(), None);
+}
+
+#[test]
+fn rate_limited_router_is_probed_less_often_while_it_replies() {
+    for (replies, expected) in [(true, 7..=10), (false, 27..=30)] {
+        let mut host = Host::behind_rate_limit();
+        host.probes = 0;
+        host.run(30_000, |_| replies);
+        assert!(expected.contains(&host.probes), "{} probes", host.probes);
+    }
+}
+
+#[test]
+fn router_may_limit_arp_until_it_has_passed_calibration() {
+    let hosts = [Host::new(), Host::behind_rate_limit(), Host::healthy()];
+    assert_eq!(hosts.map(|host| host.reachability.may_limit_arp()), [true, true, false]);
 }
 
 #[test]

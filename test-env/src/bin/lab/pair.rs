@@ -14,8 +14,6 @@ use onemac_testkit::{progress, say};
 
 /// Interval between a client's queries, which is also the resolution of the outage measurement.
 const QUERY_INTERVAL: Duration = Duration::from_millis(50);
-/// How long the pair runs before the fault is injected.
-const WARM_UP: Duration = Duration::from_secs(6);
 
 /// Compares the outages of onemac and keepalived in fault scenarios with two hosts.
 #[derive(Args)]
@@ -23,16 +21,19 @@ pub struct Options {
     /// How long clients are observed after each fault.
     #[arg(long, value_name = "N", default_value_t = 8)]
     seconds: u64,
+    /// How many seconds the pair runs before the clients start. The fault follows one second later.
+    #[arg(long, value_name = "N", default_value_t = 6)]
+    warm_up: u64,
 }
 
 pub fn run(options: Options) -> Result<()> {
-    let observed = Duration::from_secs(options.seconds);
+    let options = &options;
     let shown = progress::show();
     let mut rows = Vec::new();
     for (scenario, description) in Scenario::ALL {
         let [onemac, keepalived] = std::thread::scope(|scope| {
             let runs =
-                [false, true].map(|keepalived| scope.spawn(move || outage(scenario, keepalived, observed)));
+                [false, true].map(|keepalived| scope.spawn(move || outage(scenario, keepalived, options)));
             runs.map(|run| run.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         });
         rows.push(format!("| {description} | {} | {} |", onemac?, keepalived?));
@@ -43,7 +44,8 @@ pub fn run(options: Options) -> Result<()> {
 }
 
 /// Returns the longest time for which any client got no reply, counted from the moment when it could have been served.
-fn outage(scenario: Scenario, use_keepalived: bool, observed: Duration) -> Result<String> {
+fn outage(scenario: Scenario, use_keepalived: bool, options: &Options) -> Result<String> {
+    let observed = Duration::from_secs(options.seconds);
     let lab = Lab::build(&Plan::hosts(2))?;
     scenario.prepare(&lab)?;
     lab.start_nameservers()?;
@@ -51,7 +53,7 @@ fn outage(scenario: Scenario, use_keepalived: bool, observed: Duration) -> Resul
         true => Vrrp::every(1000).start(lab.hosts())?,
         false => lab.start_agents().and_then(|()| lab.wait_settled()).map(|_| Vec::new())?,
     };
-    sleep(WARM_UP);
+    sleep(Duration::from_secs(options.warm_up));
     let watch = || scenario.clients(&lab).watch(QUERY_INTERVAL);
     let early = (scenario != Scenario::NeighbourUnplugged).then(watch).transpose()?;
     sleep(Duration::from_secs(1));
