@@ -242,10 +242,9 @@ impl Reachability {
             let may_be_limited = is_router && peers.reports_rate_limit && !target.has_passed_calibration();
             let was_dependable = target.was_dependable_at(onset, is_router) && !may_be_limited;
             let rank = (was_dependable, is_router || Some(*address) == neighbour, target.last_reply);
-            (
-                rank,
-                Witness { address: *address, was_dependable, should_reply: target.should_reply(is_router) },
-            )
+            let (should_reply, answers_bursts) =
+                (target.should_reply(is_router), target.has_passed_calibration());
+            (rank, Witness { address: *address, was_dependable, should_reply, answers_bursts })
         });
         let best = witnesses.max_by_key(|(rank, _)| *rank).map(|(_, witness)| witness);
         self.self_check.get_or_insert_default().update(now, peers, best, &self.timing);
@@ -264,15 +263,15 @@ impl Reachability {
     }
 
     /// Returns the target that needs a burst, and whether that is for the self-check.
-    fn wanted_burst(&self) -> Option<(IpAddr, bool)> {
+    fn wanted_burst(&self, now: Time) -> Option<(IpAddr, bool)> {
         let for_check = self.self_check.as_ref().and_then(SelfCheck::wanted_burst);
         let for_check = for_check.filter(|address| self.targets.contains_key(address));
-        let changed = || self.targets.iter().find(|(_, target)| target.wants_burst());
+        let changed = || self.targets.iter().find(|(_, target)| target.wants_burst(now));
         for_check.map(|address| (address, true)).or_else(|| changed().map(|(address, _)| (*address, false)))
     }
 
     fn start_burst(&mut self, now: Time) {
-        let Some((target, for_self_check)) = self.wanted_burst() else { return };
+        let Some((target, for_self_check)) = self.wanted_burst(now) else { return };
         // Other bursts leave enough tokens for two self-checks, which cannot wait.
         let reserve = if for_self_check { 0 } else { 2 * BURST };
         if self.full_at.since(now) <= TOKEN * (BUCKET - BURST - reserve) {
@@ -336,7 +335,7 @@ impl Reachability {
             return Vec::new();
         }
         self.next_round = now + INTERVAL;
-        if self.wanted_burst().is_some_and(|(_, for_self_check)| for_self_check) {
+        if self.wanted_burst(now).is_some_and(|(_, for_self_check)| for_self_check) {
             // The self-check burst is waiting for tokens.
             return Vec::new();
         }

@@ -64,6 +64,12 @@ impl Agent {
                 peers.last_heard = peers.last_heard.max(Some(heard));
             }
         }
+        if !peers.is_serving {
+            // Over a very lossy link, a report's body can take much longer to arrive than its heartbeats.
+            let heartbeats = self.exchange.undelivered_heartbeats();
+            let healthy = heartbeats.filter(|(host, _)| !self.extras_of(host).self_check_failed);
+            peers.last_heard = peers.last_heard.max(healthy.map(|(_, at)| at).max());
+        }
         Some(peers)
     }
 }

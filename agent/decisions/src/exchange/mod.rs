@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use onemac_core::node::{LARGE_CLUSTER, Recipients};
-use onemac_core::report::{HostState, Report, Stamp};
+use onemac_core::report::{HostState, Report, ServingRole, Stamp};
 use onemac_core::time::{Time, Timing};
 
 pub use self::body::RunId;
@@ -186,6 +186,15 @@ impl Exchange {
     /// Returns when the last frame from a host arrived.
     pub fn last_frame_from(&self, host: &str) -> Option<Time> {
         self.peers.get(host)?.frame
+    }
+
+    /// Returns the serving hosts whose latest heartbeat is still waiting for its body, each with its arrival time.
+    pub(crate) fn undelivered_heartbeats(&self) -> impl Iterator<Item = (&str, Time)> {
+        self.others.iter().filter_map(|host| {
+            let peer = self.peers.get(host).filter(|peer| peer.proven && !peer.delivered)?;
+            let is_serving = peer.heartbeat.as_ref()?.part == ServingRole::Serving;
+            is_serving.then_some((host.as_str(), peer.last_received()?))
+        })
     }
 
     /// Builds the messages for a report, or returns `None` if it is too large.

@@ -45,6 +45,8 @@ pub(super) struct Witness {
     pub was_dependable: bool,
     /// Whether there is other evidence that it replies to a host with a working link.
     pub should_reply: bool,
+    /// Whether it is known to have no rate limit.
+    pub answers_bursts: bool,
 }
 
 /// The evidence collected since the peers stopped acknowledging this host.
@@ -74,7 +76,9 @@ impl SelfCheck {
     /// unresponsive.
     pub fn update(&mut self, now: Time, peers: UnresponsivePeers, best: Option<Witness>, timing: &Timing) {
         if self.suspended.take().is_some() {
-            (self.passed, self.wants_burst) = (None, true);
+            // A stray acknowledgement does not clear a failure, because the next burst may have to wait for tokens.
+            let stays_failed = self.has_failed() && !peers.is_serving;
+            (self.passed, self.wants_burst) = (stays_failed.then_some(false), true);
         }
         let has_news = peers.recent > self.peers.recent && !self.has_failed() && !self.is_lossy;
         if has_news || self.witness.is_none() && best.is_some() {
@@ -110,7 +114,8 @@ impl SelfCheck {
         self.witness.iter_mut().for_each(|witness| witness.address = address);
         (self.regular_replies, self.wants_burst) = (self.regular_replies + 1, true);
         // A rate-limited router never passes a burst, and there is no sign of a peer that could do better.
-        if self.regular_replies >= 2 && !self.has_heard_peer() {
+        let may_be_limited = self.witness.is_none_or(|witness| !witness.answers_bursts);
+        if may_be_limited && self.regular_replies >= 2 && !self.has_heard_peer() {
             self.record_burst_result(true);
         }
     }

@@ -13,6 +13,8 @@ const STILL_LOSSY: u32 = 3;
 const DETECTION_TIME: Duration = Duration::from_secs(3);
 /// Time to wait for late replies before probes count as really lost.
 const LATE_REPLIES: Duration = Duration::from_millis(500);
+/// How long before a peer's last message a probe may have been lost to the same fault. A lossy link passes stray messages.
+const SAME_FAULT: Duration = Duration::from_millis(400);
 /// Age after which a reply is no longer evidence that the machine is up.
 const STALE: Duration = Duration::from_secs(10);
 /// Number of replies after which a burst tests again whether the machine rate-limits ARP.
@@ -66,7 +68,7 @@ impl Target {
             self.calibrations = if has_passed { self.calibrations - 1 } else { 0 };
             self.rate_limited_since = self.rate_limited_since.or(Some(now)).filter(|_| !has_passed);
         }
-        if has_passed || self.rate_limited_since.is_none() {
+        if has_passed || self.should_answer_bursts(now) {
             (0..probes).for_each(|probe| self.record(now, probe < replies));
         }
     }
@@ -97,7 +99,7 @@ impl Target {
     pub fn was_dependable_at(&self, time: Time, is_router: bool) -> bool {
         self.last_reply.map_or(is_router, |reply| time.since(reply) < STALE)
             && self.rate_limited_since.is_none_or(|since| since > time)
-            && (self.is_dependable() || self.undependable_since > Some(time))
+            && (self.is_dependable() || self.undependable_since > Some(time - SAME_FAULT))
     }
 
     /// Whether it is known to be running and to reply to bursts. For a router, only results from other hosts count as
@@ -120,6 +122,8 @@ impl Target {
     /// Whether regular probes should pause, so that the kernel and other machines get their share of a rate limit.
     pub fn needs_backoff(&self, now: Time) -> bool {
         self.is_rate_limited()
+            // If another host has found no limit, this host's link may be lossy, which must be detected quickly.
+            && self.replies_to_peer_since.is_none()
             && self.failing_since.is_none()
             && self.last_reply.is_some_and(|reply| now.since(reply) < BACKOFF)
     }
@@ -135,12 +139,12 @@ impl Target {
     }
 
     /// Whether a burst is needed, either for calibration or because the last result contradicts the recorded state.
-    pub fn wants_burst(&self) -> bool {
+    pub fn wants_burst(&self, now: Time) -> bool {
         let has_changed = match self.failing_since {
             Some(_) => self.lost_of_last(1) == 0,
             None => self.mac.is_some() && !self.is_lossy && self.lost_of_last(1) == 1,
         };
-        self.calibrations > 0 || has_changed && self.rate_limited_since.is_none()
+        self.calibrations > 0 || has_changed && self.should_answer_bursts(now)
     }
 
     /// Whether probes from this host fail while the machine replies to another host.
@@ -162,6 +166,13 @@ impl Target {
     /// Returns the MAC address to send the next probe to.
     pub fn unicast(&self) -> Option<[u8; 6]> {
         self.mac.filter(|_| self.lost_of_last(1) == 0)
+    }
+
+    /// Whether probes that are lost in a burst count. If another host has had time to find a rate limit and has found none, our
+    /// own finding was probably caused by a lossy link.
+    fn should_answer_bursts(&self, now: Time) -> bool {
+        !self.is_rate_limited()
+            || self.replies_to_peer_since.is_some_and(|since| now.since(since) >= DETECTION_TIME)
     }
 
     fn is_dependable(&self) -> bool {

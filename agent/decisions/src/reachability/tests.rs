@@ -10,6 +10,8 @@ struct Host {
     ms: u64,
     peers: Option<UnresponsivePeers>,
     probes: u32,
+    /// Whether a peer reports that the router replies to it without a rate limit.
+    replies_to_peer: bool,
 }
 
 impl Host {
@@ -22,7 +24,7 @@ impl Host {
 
     /// Returns a host whose router has replied at most twice per second for a minute.
     fn behind_rate_limit() -> Self {
-        let mut host = Host::new();
+        let mut host = Host { replies_to_peer: false, ..Host::new() };
         let mut last_reply = 0;
         for _ in 0..6000 {
             let ms = host.ms;
@@ -35,7 +37,7 @@ impl Host {
         let timing = Timing { heartbeat: Duration::from_millis(100), lease: Duration::from_millis(800) };
         let mut reachability = Reachability::new(timing);
         reachability.set_targets(&[ROUTER], &[]);
-        Host { reachability, ms: 1000, peers: None, probes: 0 }
+        Host { reachability, ms: 1000, peers: None, probes: 0, replies_to_peer: true }
     }
 
     fn now(&self) -> Time {
@@ -47,7 +49,7 @@ impl Host {
     fn run(&mut self, ms: u64, mut replies: impl FnMut(u32) -> bool) {
         for _ in 0..ms / 10 {
             self.ms += 10;
-            self.reachability.record_peer_results(self.now(), |_| true);
+            self.reachability.record_peer_results(self.now(), |_| self.replies_to_peer);
             for probe in self.reachability.poll(self.now(), self.peers) {
                 self.probes += 1;
                 if replies(self.probes) {
@@ -128,9 +130,11 @@ fn self_check_is_inconclusive_if_router_rate_limits_bursts() {
 
 #[test]
 fn rate_limited_router_is_probed_less_often_while_it_replies() {
-    for (replies, expected) in [(true, 7..=10), (false, 27..=30)] {
+    for (replies, to_peer, expected) in
+        [(true, false, 7..=10), (false, false, 27..=30), (true, true, 30..=34)]
+    {
         let mut host = Host::behind_rate_limit();
-        host.probes = 0;
+        (host.probes, host.replies_to_peer) = (0, to_peer);
         host.run(30_000, |_| replies);
         assert!(expected.contains(&host.probes), "{} probes", host.probes);
     }
@@ -247,6 +251,27 @@ fn link_that_fails_during_calibration_cuts_the_host_off() {
     let mut host = Host::new();
     host.run(12_000, |probe| probe == 1);
     assert!(host.reachability.is_cut_off(host.now(), false));
+}
+
+#[test]
+fn link_that_becomes_lossy_during_calibration_cuts_the_host_off_quickly() {
+    let mut host = Host::new();
+    host.run(5000, |probe| probe % 4 == 1);
+    assert!(host.reachability.is_cut_off(host.now(), false));
+}
+
+#[test]
+fn two_stray_replies_do_not_pass_the_self_check_if_the_router_has_no_rate_limit() {
+    let mut host = Host::healthy();
+    host.lose_both();
+    for _ in 0..2 {
+        let next = host.probes + 1;
+        while host.probes < next + BURST {
+            host.run(10, |probe| probe == next);
+        }
+        host.run(100, |_| false);
+    }
+    assert_eq!(host.verdict(), Some(false));
 }
 
 /// A handover over a link that delays frames would duplicate replies.

@@ -5,6 +5,7 @@ use onemac_sim::check::Checks;
 use onemac_sim::clock::MS;
 use onemac_sim::config::{Config, Router};
 use onemac_sim::fault::{Fault, Incarnation};
+use onemac_sim::network::Impairment;
 use onemac_sim::scenarios::{advance, at, bits, config, converged_cluster, cut, node, owned, violations};
 use onemac_sim::world::World;
 
@@ -38,6 +39,19 @@ fn failover_takes_one_expiry_behind_any_router() {
         world.inject_fault(Fault::PowerCut { host: 0 });
         assert_owned_within(&mut world, 1100, [0, 16]);
         assert_eq!(node(&world, 1).incarnation(), incarnation);
+    }
+}
+
+#[test]
+fn host_that_receives_few_frames_stays_out_of_service() {
+    for seed in 0..70 {
+        let mut world = converged_cluster(&Config { seed, ..config(2, Partition::Serve) });
+        advance(&mut world, CALIBRATED_MS);
+        let out = Impairment::default();
+        world.inject_fault(Fault::Port { host: 0, into: Impairment { loss: 970, ..out }, out, ms: FOREVER });
+        assert_owned_within(&mut world, 3000, [0, 16]);
+        let is_disturbed = world.run(world.now + 40_000 * MS, |world| owned(world) != [0, 16]);
+        assert_eq!(is_disturbed, Ok(false), "seed {seed}");
     }
 }
 
