@@ -248,7 +248,8 @@ fn router_gets_about_one_probe_a_second_while_the_peer_is_down() {
         let before = world.counts.router_probes;
         advance(&mut world, 100_000);
         let probes = world.counts.router_probes - before;
-        assert!((90..=125).contains(&probes), "{probes} probes in 100 s with {:?}", config.router);
+        let expected = if config.router == Router::RateLimited { 20..=40 } else { 90..=125 };
+        assert!(expected.contains(&probes), "{probes} probes in 100 s with {:?}", config.router);
     }
 }
 
