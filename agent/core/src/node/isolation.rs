@@ -46,7 +46,9 @@ impl Node {
             let silent = now.since(self.isolation.last_frame);
             silent >= self.timing.silence_timeout()
                 && self.membership.peers.values().filter(long).count() >= 2
-                || silent >= self.isolation_timeout() && self.serves_alone() && self.cluster.hosts.len() > 1
+                || silent >= self.isolation_timeout()
+                    && self.membership.live_peers().next().is_none()
+                    && self.cluster.hosts.len() > 1
         };
         let isolated = !self.is_rule_disabled(Broken::ServeWhileIsolated)
             && !self.isolation.isolated
@@ -68,8 +70,8 @@ impl Node {
         true
     }
 
-    /// Returns how long a host that serves alone may receive no frames at all before it stops serving, since its peer
-    /// may be running and waiting to take over.
+    /// Returns how long a host without live peers may receive no frames at all before it reports that it is isolated. A peer
+    /// may be running and waiting for its slices or, if it is joining, for its vote.
     ///
     /// The timeout is long because the network may simply be idle, in which case the first client has to wait while
     /// this host rejoins.

@@ -100,6 +100,17 @@ fn lone_host_that_stopped_receiving_yields_to_a_peer_that_boots() {
 }
 
 #[test]
+fn joining_host_that_stopped_receiving_does_not_block_a_quorum() {
+    let plan = [
+        at(1983, Fault::PowerCut { host: 0 }),
+        at(2434, Fault::Start { host: 0, incarnation: Incarnation::Later }),
+        at(2483, Fault::CannotReceive { host: 1, ms: FOREVER }),
+        at(2483, Fault::RouterDown { ms: 2000 }),
+    ];
+    assert_eq!(violations(20, None, &plan, &Config::from_seed(251_067_179, Some(2), None)), []);
+}
+
+#[test]
 fn hold_down_ends_when_the_serving_host_becomes_unhealthy() {
     let mut config = config(2, Partition::Serve);
     config.services[0].serve_when_all_unhealthy = false;
