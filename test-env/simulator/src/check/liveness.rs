@@ -87,6 +87,19 @@ fn is_covered(world: &World) -> bool {
         && agents().all(|agent| Some(agent) == agents().next())
 }
 
+/// Returns a serving host of weight 0 on a side that includes release 0.1. It takes no slices, but hosts with another
+/// secret cannot tell it from one that does.
+fn serving_without_last_resort(world: &World) -> Option<&Host> {
+    let earlier = || (0..world.hosts.len()).filter(|host| world.config.is_earlier_release(*host));
+    world.hosts.iter().find(|host| {
+        earlier().any(|other| world.hosts[other].uses_old_secret == host.uses_old_secret)
+            && host
+                .node
+                .as_ref()
+                .is_some_and(|agent| agent.state().is_serving() && agent.as_member().weight == 0)
+    })
+}
+
 /// Returns the slices that a healthy host could serve and that no reachable host serves.
 fn unserved(world: &World) -> Vec<u32> {
     let serves = world.served_slices();
@@ -98,10 +111,11 @@ fn unserved(world: &World) -> Vec<u32> {
     }
     // Only one side may serve if the secrets differ, even if a service's `hosts` are all on the other side.
     let serving = world.hosts.iter().zip(&serves).find(|(_, slices)| !slices.is_empty());
+    let serving = serving.map(|(host, _)| host).or_else(|| serving_without_last_resort(world));
     let is_healthy = |host: usize| {
         let h = &world.hosts[host];
         h.node.is_some()
-            && serving.is_none_or(|(other, _)| other.uses_old_secret == h.uses_old_secret)
+            && serving.is_none_or(|other| other.uses_old_secret == h.uses_old_secret)
             && !h.is_leaving()
             && !h.has_broken_client_path()
             && h.port == <(Impairment, Impairment)>::default()
