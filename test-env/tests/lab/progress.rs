@@ -11,6 +11,8 @@ const PATIENCE: Duration = Duration::from_secs(300);
 fn bench() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_onemac-lab"));
     command.args(["hostile", "--only", "calm", "--seconds", "5"]);
+    // With this variable, the lab would print the logs of its agents.
+    command.env_remove("NEXTEST");
     command
 }
 
