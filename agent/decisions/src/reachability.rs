@@ -6,9 +6,10 @@
 //! solicitations from the host's own address, because every machine must reply to those. One probe is sent per second,
 //! plus a short burst when a result is needed quickly.
 //!
-//! This module schedules the probes. `target` keeps the statistics for each probed machine, and `self_check` evaluates
-//! the results.
+//! This module schedules the probes. `target` keeps the statistics for each probed machine, `replies` those for all of
+//! them together, and `self_check` evaluates the results.
 
+mod replies;
 mod self_check;
 mod target;
 #[cfg(test)]
@@ -21,6 +22,7 @@ use std::time::Duration;
 use onemac_core::delivery::PerVersion;
 use onemac_core::time::{Time, Timing};
 
+use self::replies::Replies;
 pub use self::self_check::{LOSSY_PEER_TIMEOUT, Traffic, UnresponsivePeers};
 use self::self_check::{SelfCheck, Witness};
 use self::target::Target;
@@ -45,6 +47,16 @@ pub struct Probe {
     pub target: IpAddr,
     /// The MAC address to send it to. Without one it is broadcast, so that a replaced router is found.
     pub mac: Option<[u8; 6]>,
+}
+
+/// What another host reports about a router, ordered by how much it says about this host's missing replies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PeerResult {
+    #[default]
+    NoReplies,
+    /// The router replies to that host, but may be spending all of its replies on it.
+    RateLimitedReplies,
+    Replies,
 }
 
 /// Several probes to one machine in quick succession.
@@ -74,6 +86,8 @@ pub struct Reachability {
     /// When the token bucket will be full again.
     full_at: Time,
     self_check: Option<SelfCheck>,
+    replies: Replies,
+    peers_miss_frames: bool,
 }
 
 impl Reachability {
@@ -90,6 +104,8 @@ impl Reachability {
             burst: None,
             full_at: Time::default(),
             self_check: None,
+            replies: Replies::default(),
+            peers_miss_frames: false,
         }
     }
 
@@ -100,7 +116,7 @@ impl Reachability {
             return;
         }
         if self.targets.is_empty() {
-            self.next_round = Time::default();
+            (self.next_round, self.replies) = Default::default();
         }
         let current = self.current_neighbour();
         self.neighbour = neighbours.iter().position(|it| Some(*it) == current).unwrap_or(0);
@@ -123,7 +139,10 @@ impl Reachability {
         target.mac = Some(mac);
         match &mut self.burst {
             Some(burst) if burst.target == address => burst.replies += 1,
-            _ if target.deadline.take().is_some() => target.record_regular(now, true),
+            _ if target.deadline.take().is_some() => {
+                target.record_regular(now, true);
+                self.replies.record(true);
+            }
             _ => return target.late_reply = Some(now),
         }
         let is_regular = self.burst.as_ref().is_none_or(|burst| burst.target != address);
@@ -187,6 +206,30 @@ impl Reachability {
         self.self_check.as_ref().is_some_and(SelfCheck::has_failed)
     }
 
+    /// Whether hardly any probes get a reply, for whatever reason.
+    pub(crate) fn misses_replies(&self) -> bool {
+        self.replies.are_missing && !self.targets.is_empty()
+    }
+
+    /// Returns the value that was last passed to [`Self::set_peers_miss_frames`].
+    pub(crate) fn peers_miss_frames(&self) -> bool {
+        self.peers_miss_frames
+    }
+
+    /// Records whether peers are missing this host's frames. Heartbeats are more frequent than probes, so they reveal
+    /// partial loss sooner.
+    pub(crate) fn set_peers_miss_frames(&mut self, now: Time, miss: bool) {
+        if !std::mem::replace(&mut self.peers_miss_frames, miss) && miss {
+            let neighbour = self.current_neighbour();
+            for (address, target) in &mut self.targets {
+                target.record_missed_heartbeats(
+                    now,
+                    self.routers.contains(address) || Some(*address) == neighbour,
+                );
+            }
+        }
+    }
+
     /// Returns each router that has ever replied, and whether it replies reliably now.
     pub fn router_states(&self) -> impl Iterator<Item = (IpAddr, bool)> {
         let known = self.routers().filter(|(_, router)| router.mac.is_some());
@@ -205,17 +248,19 @@ impl Reachability {
         self.routers().any(|(address, router)| address.is_ipv4() && !router.has_passed_calibration())
     }
 
-    /// Records which routers reply to another host that has not found them rate-limited.
-    pub(crate) fn record_peer_results(&mut self, now: Time, replies_to_peer: impl Fn(IpAddr) -> bool) {
-        for (address, target) in &mut self.targets {
-            let since = &mut target.replies_to_peer_since;
-            *since = since.or(Some(now)).filter(|_| replies_to_peer(*address));
-        }
+    /// Records what the other hosts report about each router.
+    pub(crate) fn record_peer_results(&mut self, now: Time, result: impl Fn(IpAddr) -> PeerResult) {
+        self.targets
+            .iter_mut()
+            .for_each(|(address, target)| target.record_peer_result(now, result(*address)));
     }
 
     /// Whether all routers of an IP version miss most of this host's probes while they reply to another host. Then this host's
-    /// replies to clients are lost too, and that host can serve them.
+    /// replies to clients are lost too, and that host can serve them. Without a router, lost heartbeats and a neighbour show the same.
     pub fn is_cut_off(&self, now: Time, ipv6: bool) -> bool {
+        if self.routers.is_empty() {
+            return self.targets.values().any(|neighbour| neighbour.confirms_lost_heartbeats(now));
+        }
         let mut routers = self.routers().filter(|(address, _)| address.is_ipv6() == ipv6).peekable();
         routers.peek().is_some() && routers.all(|(_, router)| router.fails_only_here(now))
     }
@@ -256,6 +301,7 @@ impl Reachability {
         for (address, target) in &mut self.targets {
             if target.deadline.take_if(|deadline| now >= *deadline).is_some() {
                 target.record_regular(now, false);
+                self.replies.record(false);
                 self.neighbour += usize::from(Some(*address) == neighbour);
                 self.self_check.iter_mut().for_each(|check| check.record_loss(*address));
             }
@@ -293,13 +339,10 @@ impl Reachability {
         // With a short lease, a router may be too slow for the self-check without actually losing any probes.
         let was_patient = self.length(&burst) >= BURST_LENGTH / 2;
         let probes = if has_passed { burst.replies.min(burst.sent) } else { BURST * u32::from(was_patient) };
+        let (target, replies) = (self.targets.entry(burst.target).or_default(), burst.replies.min(probes));
+        self.replies.record_burst(burst.sent, burst.replies, !target.has_passed_calibration());
         if probes > 0 {
-            self.targets.entry(burst.target).or_default().record_burst(
-                now,
-                probes,
-                burst.replies.min(probes),
-                burst.for_self_check,
-            );
+            target.record_burst(now, probes, replies, burst.for_self_check);
         }
     }
 

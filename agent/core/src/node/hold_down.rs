@@ -44,13 +44,15 @@ pub(super) struct HoldDown {
     pub stability: Health,
     /// Whether machines outside the cluster reply to this host, or `None` if that is irrelevant or unknown.
     pub reachability: Option<bool>,
+    /// The last [`super::Input::InboundLoss`].
+    pub inbound_loss: bool,
 }
 
 impl HoldDown {
     /// Returns whether too few peers acknowledge this host and machines outside the cluster have stopped replying as
     /// well.
     pub(super) fn is_unreachable(&self) -> bool {
-        self.reachability == Some(false)
+        self.reachability == Some(false) || self.inbound_loss
     }
 }
 
@@ -91,6 +93,11 @@ impl Node {
     /// Returns the last [`super::Input::Reachability`] result, if it is still relevant.
     pub fn reachability(&self) -> Option<bool> {
         self.hold_down.reachability
+    }
+
+    /// Returns the last [`super::Input::InboundLoss`].
+    pub fn has_inbound_loss(&self) -> bool {
+        self.hold_down.inbound_loss
     }
 
     /// Returns whether this host is serving and no peer is alive.
@@ -172,13 +179,13 @@ impl Node {
         };
         let sound = self.hold_down.stability.is_healthy()
             || self.serves()
-            || self.hold_down.reachability != Some(false) && is_answered();
+            || !self.hold_down.is_unreachable() && is_answered();
         self.hold_down.stability.record_check(now, sound);
     }
 
     /// Returns whether this host has had no connectivity problems for long enough.
     pub fn is_stable(&self) -> bool {
-        self.hold_down.reachability != Some(false) && self.hold_down.stability.is_healthy()
+        !self.hold_down.is_unreachable() && self.hold_down.stability.is_healthy()
     }
 
     /// Returns whether this host is held down and must not start listening. The hold-down is waived if no other host is
@@ -187,7 +194,7 @@ impl Node {
         let proven = self.hold_down.reachability == Some(true);
         let others_serve =
             || self.possibly_live_peers(now).any(|p| p.report.state.is_serving() && (p.alive || !proven));
-        self.hold_down.reachability == Some(false) || !self.hold_down.stability.is_healthy() && others_serve()
+        self.hold_down.is_unreachable() || !self.hold_down.stability.is_healthy() && others_serve()
     }
 }
 

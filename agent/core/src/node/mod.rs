@@ -217,7 +217,10 @@ impl Node {
                 health: delivery::new_delivery_health(timing.heartbeat, false, now),
                 ..DeliveryState::default()
             },
-            hold_down: HoldDown { stability: hold_down::initial_stability(&timing, now), reachability: None },
+            hold_down: HoldDown {
+                stability: hold_down::initial_stability(&timing, now),
+                ..HoldDown::default()
+            },
             last_step: now,
             next_heartbeat: now,
             ..Node::default()
@@ -308,6 +311,7 @@ impl Node {
             Input::Scanned(scan) => self.handle_scan(&scan),
             Input::ConnectionsListed { host, round, slices } => self.handle_list(host, round, &slices),
             Input::Reachability(answered) => self.set_reachability(answered),
+            Input::InboundLoss(loss) => self.hold_down.inbound_loss = loss,
             Input::Mac(mac) => {
                 if core::mem::replace(&mut self.mac, mac) != mac {
                     self.outbox.queue_broadcast();

@@ -7,7 +7,7 @@ use onemac_core::time::Time;
 
 use super::Agent;
 use crate::core_config;
-use crate::reachability::{Probe, Traffic, UnresponsivePeers};
+use crate::reachability::{PeerResult, Probe, Traffic, UnresponsivePeers};
 
 impl Agent {
     /// Returns whether [`Self::probe`] has any work to do.
@@ -15,29 +15,40 @@ impl Agent {
         self.reachability.next_deadline().is_some_and(|due| now >= due)
             || self.reachability.is_checking()
             || self.needs_reachability_probe(now)
+            || self.has_inbound_loss()
+            || self.reachability.peers_miss_frames() != self.exchange.peers_miss_frames()
     }
 
     /// Returns the probes to send now and passes the results so far to the core. All received replies must first be
     /// passed to [`Self::reachability`].
     pub fn probe(&mut self, now: Time) -> Vec<Probe> {
+        self.reachability.set_peers_miss_frames(now, self.exchange.peers_miss_frames());
         let probes = self.reachability.poll(now, self.unresponsive(now));
         let Agent { reachability, node, configs, .. } = self;
         reachability.record_peer_results(now, |router: IpAddr| {
-            let mut peers = configs.active().hosts.iter().filter(|host| node.is_peer_alive(&host.name));
-            // A router with a rate limit may spend all of its replies on that peer, which says nothing about our link.
+            let peers = configs.active().hosts.iter().filter(|host| node.is_peer_alive(&host.name));
             let is_limited = |host: &str| {
                 let limited = node.extras_of(host).router_is_rate_limited;
                 if router.is_ipv6() { limited.v6 } else { limited.v4 }
             };
             let address = router.to_string();
-            peers.any(|host| {
-                node.probe_results_for(&host.name).routers.get(&address) == Some(&true)
-                    && !is_limited(&host.name)
-            })
+            peers
+                .filter(|host| node.probe_results_for(&host.name).routers.get(&address) == Some(&true))
+                .map(|host| {
+                    if is_limited(&host.name) { PeerResult::RateLimitedReplies } else { PeerResult::Replies }
+                })
+                .max()
+                .unwrap_or_default()
         });
         let verdict = self.reachability.verdict(now);
         if verdict != self.reachability() {
             self.handle(now, Input::Reachability(verdict));
+        }
+        // Missing replies alone may be due to a rate limit, and missing heartbeats to the peer's link. Together they point to this
+        // host. Unlike the self-check, this also applies to a host that serves alone while its peers are held down.
+        let has_loss = self.reachability.misses_replies() && self.exchange.hears_peers_intermittently(now);
+        if has_loss != self.has_inbound_loss() {
+            self.handle(now, Input::InboundLoss(has_loss));
         }
         probes
     }

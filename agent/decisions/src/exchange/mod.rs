@@ -13,6 +13,7 @@ mod body;
 mod extension;
 mod fragments;
 mod heartbeat;
+mod loss;
 mod peer;
 mod relaying;
 #[cfg(test)]
@@ -138,6 +139,7 @@ pub struct Exchange {
     unicasts_left: usize,
     /// Whether most hosts are missing many peers, in which case relaying does not help.
     congested: bool,
+    peers_miss_frames: bool,
 }
 
 impl Exchange {
@@ -161,6 +163,7 @@ impl Exchange {
             last_sent: now,
             unicasts_left: UNICASTS_MAX,
             congested: false,
+            peers_miss_frames: false,
         }
     }
 
@@ -237,6 +240,7 @@ impl Exchange {
         let anti_entropy = (all && self.spread != Some(body.digest)).then(whole);
         if all {
             self.detect_small_mtu(now);
+            self.detect_missed_frames(now);
         }
         let room = self.max_message_size(now);
         let messages = heartbeat.messages(&self.me, Some(&*body).filter(|_| !self.body_sent), room);
@@ -426,6 +430,9 @@ impl Exchange {
             // Our body shows the sender that we know its run ID. It can then prove that its messages were sent during
             // our run.
             self.body_sent = false;
+        }
+        if is_news && peer.proven {
+            peer.reception.record(now, header.stamp, peer.missing_from(self.tag), &self.timing);
         }
         let had_body = known.is_some() && known == peer.body.as_ref().map(|body| body.digest);
         let report = peer.take_report(now, self.timing.expiry());

@@ -10,6 +10,7 @@ use super::body::{Body, Digest, RunId};
 use super::extension::{self, Additions};
 use super::fragments::PartialBody;
 use super::heartbeat::{Heartbeat, Missing, tag};
+use super::loss::Reception;
 use crate::message::MAX_PAYLOAD_LEN;
 
 /// Identifies a report that was passed to the core.
@@ -65,6 +66,7 @@ pub struct Peer {
     pub frame: Option<Time>,
     pub datagram: Option<Time>,
     pub relayed: Option<Time>,
+    pub reception: Reception,
     /// Number of our consecutive heartbeats for which the host was missing our body.
     pub missed: u8,
     /// The time until which the host gets only small messages, because large ones do not reach it.
@@ -92,6 +94,7 @@ impl Peer {
             frame: None,
             datagram: None,
             relayed: None,
+            reception: Reception::default(),
             missed: 0,
             small_mtu_until: None,
             missing: Vec::new(),

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use onemac_core::time::Time;
 
+use super::PeerResult;
+
 /// Number of losses among the last 8 probes at which a machine is considered failing.
 const FAILING: u32 = 5;
 /// Number of losses among the last 32 probes above which a machine becomes lossy, and above which it remains lossy.
@@ -33,7 +35,7 @@ pub(super) struct Target {
     /// When a reply last arrived that no probe was waiting for.
     pub late_reply: Option<Time>,
     /// Start of the period during which another host has continuously reported that this machine replies to it.
-    pub replies_to_peer_since: Option<Time>,
+    replies_to_peer_since: Option<Time>,
     /// The last 32 probes, the newest in bit 0. A set bit is a lost probe.
     losses: u32,
     failing_since: Option<Time>,
@@ -45,6 +47,10 @@ pub(super) struct Target {
     calibrations: u8,
     /// When it was found to ignore bursts. If this is set, missing replies to a burst are not meaningful.
     rate_limited_since: Option<Time>,
+    /// The last two times at which the peers began to miss this host's heartbeats, the latest first.
+    missed_heartbeats: [Option<Time>; 2],
+    /// Whether a burst should find out if frames to this machine are being lost as well.
+    is_suspect: bool,
 }
 
 impl Target {
@@ -64,6 +70,7 @@ impl Target {
     /// Records the result of a burst. A self-check burst is not used for calibration, because the fault may be local.
     pub fn record_burst(&mut self, now: Time, probes: u32, replies: u32, for_self_check: bool) {
         let has_passed = probes - replies <= 1;
+        self.is_suspect = false;
         if self.calibrations > 0 && !for_self_check {
             self.calibrations = if has_passed { self.calibrations - 1 } else { 0 };
             self.rate_limited_since = self.rate_limited_since.or(Some(now)).filter(|_| !has_passed);
@@ -71,6 +78,23 @@ impl Target {
         if has_passed || self.should_answer_bursts(now) {
             (0..probes).for_each(|probe| self.record(now, probe < replies));
         }
+    }
+
+    /// Records that the peers have begun to miss this host's heartbeats. Only the first two times in a series
+    /// trigger a burst, and only to a machine that `is_probed` regularly.
+    pub fn record_missed_heartbeats(&mut self, now: Time, is_probed: bool) {
+        let [previous, earlier] = self.missed_heartbeats;
+        self.is_suspect = is_probed
+            && self.has_passed_calibration()
+            && (self.is_suspect || earlier.is_none_or(|at| now.since(at) >= STALE));
+        self.missed_heartbeats = [Some(now), previous];
+    }
+
+    /// Records the best result that another host reports for this machine.
+    pub fn record_peer_result(&mut self, now: Time, result: PeerResult) {
+        let counts = result == PeerResult::Replies
+            || result == PeerResult::RateLimitedReplies && self.loses_heartbeats(now);
+        self.replies_to_peer_since = self.replies_to_peer_since.or(Some(now)).filter(|_| counts);
     }
 
     fn record(&mut self, now: Time, replied: bool) {
@@ -138,29 +162,36 @@ impl Target {
         self.failing_since.is_none() && !self.is_lossy
     }
 
-    /// Whether a burst is needed, either for calibration or because the last result contradicts the recorded state.
+    /// Whether a burst is needed, for calibration or because new evidence contradicts the recorded state.
     pub fn wants_burst(&self, now: Time) -> bool {
         let has_changed = match self.failing_since {
             Some(_) => self.lost_of_last(1) == 0,
             None => self.mac.is_some() && !self.is_lossy && self.lost_of_last(1) == 1,
         };
-        self.calibrations > 0 || has_changed && self.should_answer_bursts(now)
+        self.calibrations > 0 || self.is_suspect || has_changed && self.should_answer_bursts(now)
     }
 
     /// Whether probes from this host fail while the machine replies to another host.
     pub fn fails_only_here(&self, now: Time) -> bool {
-        let has_lasted = |since: Option<Time>| since.is_some_and(|since| now.since(since) >= DETECTION_TIME);
-        // A router that goes down or comes up loses one contiguous run of probes. Scattered losses rule that out
-        // immediately.
-        let is_scattered = runs(self.losses & 0xff) > 1;
+        let has_lasted = self.failing_since.is_some_and(|since| now.since(since) >= DETECTION_TIME);
+        // A router that goes down or comes up loses one contiguous run of probes. Scattered losses of probes or heartbeats
+        // rule that out immediately.
+        let is_scattered = runs(self.losses & 0xff) > 1 || self.loses_heartbeats(now);
+        self.loses_most_probes(now) && self.replies_to_peer(now) && (is_scattered || has_lasted)
+    }
+
+    /// Whether this machine is running but misses most probes, while the peers keep missing this host's heartbeats.
+    pub fn confirms_lost_heartbeats(&self, now: Time) -> bool {
+        self.loses_most_probes(now) && self.loses_heartbeats(now) && runs(self.losses & 0xffff) > 1
+    }
+
+    fn loses_most_probes(&self, now: Time) -> bool {
         // A handover over a link that delays frames would duplicate replies. The self-check deals with such a link.
         let is_delayed = self.late_reply.is_some_and(|at| now.since(at) < DETECTION_TIME * 2);
         self.mac.is_some()
             && !is_delayed
             && self.failing_since.is_some_and(|since| now.since(since) >= LATE_REPLIES)
             && self.lost_of_last(4) > 0
-            && has_lasted(self.replies_to_peer_since)
-            && (is_scattered || has_lasted(self.failing_since))
     }
 
     /// Returns the MAC address to send the next probe to.
@@ -171,8 +202,19 @@ impl Target {
     /// Whether probes that are lost in a burst count. If another host has had time to find a rate limit and has found none, our
     /// own finding was probably caused by a lossy link.
     fn should_answer_bursts(&self, now: Time) -> bool {
-        !self.is_rate_limited()
-            || self.replies_to_peer_since.is_some_and(|since| now.since(since) >= DETECTION_TIME)
+        !self.is_rate_limited() || self.replies_to_peer(now)
+    }
+
+    /// Whether a peer's report that it gets replies can be relied on. A new report needs confirmation by lost heartbeats, because
+    /// the peer may be about to find a rate limit.
+    fn replies_to_peer(&self, now: Time) -> bool {
+        self.replies_to_peer_since
+            .is_some_and(|since| now.since(since) >= DETECTION_TIME || self.loses_heartbeats(now))
+    }
+
+    /// Whether the peers have repeatedly missed this host's heartbeats.
+    fn loses_heartbeats(&self, now: Time) -> bool {
+        self.missed_heartbeats[1].is_some_and(|at| now.since(at) < DETECTION_TIME)
     }
 
     fn is_dependable(&self) -> bool {

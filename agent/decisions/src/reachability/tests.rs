@@ -49,7 +49,8 @@ impl Host {
     fn run(&mut self, ms: u64, mut replies: impl FnMut(u32) -> bool) {
         for _ in 0..ms / 10 {
             self.ms += 10;
-            self.reachability.record_peer_results(self.now(), |_| self.replies_to_peer);
+            let result = if self.replies_to_peer { PeerResult::Replies } else { PeerResult::NoReplies };
+            self.reachability.record_peer_results(self.now(), |_| result);
             for probe in self.reachability.poll(self.now(), self.peers) {
                 self.probes += 1;
                 if replies(self.probes) {
@@ -318,4 +319,31 @@ fn neighbours_are_tried_in_turn_until_one_replies() {
         }
     }
     assert_eq!(probed, [0, 1].map(|n| neighbours[n]));
+}
+
+#[test]
+fn replies_count_as_missing_on_a_lossy_link_but_not_behind_a_rate_limit() {
+    for mut host in [Host::healthy(), Host::behind_rate_limit()] {
+        assert!(!host.reachability.misses_replies());
+        host.run(10_000, |_| false);
+        for _ in 0..60 {
+            host.run(1000, |probe| probe % 20 == 0);
+            assert!(host.reachability.misses_replies());
+        }
+        host.run(5000, |_| true);
+        assert!(!host.reachability.misses_replies());
+    }
+}
+
+#[test]
+fn missed_heartbeats_trigger_two_bursts_and_no_handover_if_the_router_replies() {
+    let mut host = Host::healthy();
+    host.run(10_000, |_| true);
+    host.probes = 0;
+    for miss in [true, false].repeat(20) {
+        host.reachability.set_peers_miss_frames(host.now(), miss);
+        host.run(500, |_| true);
+        assert!(!host.reachability.is_cut_off(host.now(), false));
+    }
+    assert_eq!(host.probes, 20 + 2 * BURST);
 }

@@ -17,6 +17,9 @@ use crate::name::{index, name};
 use crate::network::Impairment;
 use crate::world::{Host, Severity, Violation, World};
 
+/// Loss of incoming frames, in permille, from which a host is of no use to its clients.
+const UNUSABLE_LOSS: u64 = 900;
+
 #[derive(Debug, Default)]
 pub(super) struct Liveness {
     /// Time of the last change, or the last time at which every servable slice was served.
@@ -100,10 +103,18 @@ fn serving_without_last_resort(world: &World) -> Option<&Host> {
     })
 }
 
+/// Returns whether the clients of a host count as served.
+///
+/// Those of a host that loses nearly all incoming frames do not, provided that it has a router or neighbour to probe.
+/// Without one, the hosts cannot tell which of them is losing the frames.
+fn is_reachable(world: &World, host: &Host) -> bool {
+    !host.has_broken_client_path() && (host.port.0.loss < UNUSABLE_LOSS || !world.can_probe(host))
+}
+
 /// Returns the slices that a healthy host could serve and that no reachable host serves.
 fn unserved(world: &World) -> Vec<u32> {
     let serves = world.served_slices();
-    let reachable = world.hosts.iter().zip(&serves).filter(|(host, _)| !host.has_broken_client_path());
+    let reachable = world.hosts.iter().zip(&serves).filter(|(host, _)| is_reachable(world, host));
     let served = reachable.fold(Mask::default(), |all, (_, slices)| all.or(slices));
     let slices = world.config.slices;
     if served.len() == slices * world.config.services.len() as u32 {

@@ -8,7 +8,7 @@ use onemac_core::node::Input;
 use onemac_core::probe_results::ProbeResults;
 use onemac_decisions::reachability::Traffic;
 
-use super::{Event, World};
+use super::{Event, Host, World};
 use crate::clock::{MS, SimTime};
 use crate::config::Router;
 use crate::name::name;
@@ -36,6 +36,11 @@ impl World {
     /// neighbour is unplugged.
     pub fn has_clients(&self) -> bool {
         self.config.frames_every_ms > 0 && (self.router.down == 0 || self.config.router == Router::None)
+    }
+
+    /// Returns whether a host knows a running machine outside the cluster.
+    pub fn can_probe(&self, host: &Host) -> bool {
+        self.router.down == 0 && (self.config.router != Router::None || host.knows_neighbour)
     }
 
     /// Delivers a client frame to every reachable host, or in relay mode to the hosts in the neighbour cache.

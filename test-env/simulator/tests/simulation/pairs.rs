@@ -56,6 +56,54 @@ fn host_that_receives_few_frames_stays_out_of_service() {
 }
 
 #[test]
+fn lossy_host_yields_behind_any_router_even_if_it_was_serving_alone() {
+    let out = Impairment::default();
+    for (config, was_alone) in pairs(&ROUTERS).flat_map(|it| [(it.clone(), false), (it, true)]) {
+        let mut world = converged_cluster(&config);
+        if was_alone {
+            world.inject_fault(Fault::PowerCut { host: 1 });
+        }
+        advance(&mut world, CALIBRATED_MS);
+        world.inject_fault(Fault::Port { host: 0, into: Impairment { loss: 970, ..out }, out, ms: FOREVER });
+        if was_alone {
+            advance(&mut world, 25_000);
+            boot(&mut world, 1);
+        }
+        advance(&mut world, 20_000);
+        let is_disturbed = world.run(world.now + 20_000 * MS, |world| owned(world) != [0, 16]);
+        assert_eq!(is_disturbed, Ok(false), "{was_alone} {config:?}");
+        world.inject_fault(Fault::PowerCut { host: 1 });
+        assert_owned_within(&mut world, 40_000, [16, 0]);
+    }
+}
+
+/// Random loss can spare the first probes, so no bound holds for every run.
+#[test]
+fn host_that_loses_most_outgoing_frames_nearly_always_hands_over_within_three_seconds() {
+    let into = Impairment::default();
+    let is_late = |seed: &u64| {
+        let mut world = converged_cluster(&Config { seed: *seed, ..config(4, Partition::Serve) });
+        advance(&mut world, 2000 + seed * 37 % 1000);
+        world.inject_fault(Fault::Port { host: 0, into, out: Impairment { loss: 700, ..into }, ms: FOREVER });
+        !world.run(world.now + 3000 * MS, |world| owned(world)[1..].iter().sum::<u32>() == 16).unwrap()
+    };
+    let late: Vec<u64> = (10..50).filter(is_late).collect();
+    assert!(late.len() <= 2, "seeds {late:?}");
+}
+
+#[test]
+fn host_that_loses_most_outgoing_frames_hands_over_behind_any_router() {
+    let into = Impairment::default();
+    for config in pairs(&ROUTERS) {
+        let mut world = converged_cluster(&Config { hosts: 3, ..config });
+        advance(&mut world, CALIBRATED_MS);
+        world.inject_fault(Fault::Port { host: 0, into, out: Impairment { loss: 700, ..into }, ms: FOREVER });
+        let has_yielded = |world: &World| node(world, 0).has_delivery_failure() && owned(world)[0] == 0;
+        assert_eq!(world.run(world.now + 60_000 * MS, has_yielded), Ok(true), "{:?}", world.config);
+    }
+}
+
+#[test]
 fn host_that_loses_only_ipv6_hands_over() {
     for config in pairs(&ROUTERS) {
         let mut world = converged_cluster(&config);

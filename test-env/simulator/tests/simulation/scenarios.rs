@@ -320,3 +320,12 @@ fn vote_of_a_restarted_host_does_not_cut_the_notice_period_short() {
         assert_eq!(found, [], "{hosts} hosts");
     }
 }
+
+/// One host loses 97 % of its incoming frames while a rate-limited router and another host reboot.
+#[test]
+fn lossy_host_does_not_keep_healthy_hosts_held_down() {
+    for seed in [273_052_162, 300_039_937] {
+        let config = Config::from_seed(seed, None, None);
+        assert_eq!(run(&config, &onemac_sim::fault::plan(&config), false).violation, None, "seed {seed}");
+    }
+}
