@@ -275,7 +275,9 @@ impl Reachability {
 
     fn update_peers(&mut self, now: Time, peers: Option<UnresponsivePeers>) {
         let Some(peers) = peers else {
-            self.self_check.take_if(|check| check.suspend(now, &self.timing));
+            // The acknowledgement may be a stray one, so a burst that has had no reply yet still counts.
+            let is_pending = self.burst.as_ref().is_some_and(|it| it.for_self_check && it.replies == 0);
+            self.self_check.take_if(|check| check.suspend(now, &self.timing) && !is_pending);
             return;
         };
         // A local fault makes the peers and the targets go silent at the same moment.

@@ -102,7 +102,8 @@ impl SelfCheck {
     /// still receives an occasional acknowledgement in time, so a failed check is kept for a while.
     pub fn suspend(&mut self, now: Time, timing: &Timing) -> bool {
         self.is_lossy |= self.has_failed();
-        !self.is_lossy || now.since(*self.suspended.get_or_insert(now)) >= timing.expiry() * 2
+        let since = *self.suspended.get_or_insert(now);
+        !self.is_lossy || now.since(since) >= timing.expiry() * 2
     }
 
     /// Records a reply. A reply to a regular probe triggers another burst, unless the last burst passed.

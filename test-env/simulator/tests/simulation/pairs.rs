@@ -59,17 +59,16 @@ fn host_that_receives_few_frames_stays_out_of_service() {
 fn lossy_host_yields_behind_any_router_even_if_it_was_serving_alone() {
     let out = Impairment::default();
     for (config, was_alone) in pairs(&ROUTERS).flat_map(|it| [(it.clone(), false), (it, true)]) {
-        let mut world = converged_cluster(&config);
+        let mut plan = vec![at(
+            12_000,
+            Fault::Port { host: 0, into: Impairment { loss: 970, ..out }, out, ms: FOREVER },
+        )];
         if was_alone {
-            world.inject_fault(Fault::PowerCut { host: 1 });
+            plan.push(at(3000, Fault::PowerCut { host: 1 }));
+            plan.push(at(37_000, Fault::Start { host: 1, incarnation: Incarnation::Later }));
         }
-        advance(&mut world, CALIBRATED_MS);
-        world.inject_fault(Fault::Port { host: 0, into: Impairment { loss: 970, ..out }, out, ms: FOREVER });
-        if was_alone {
-            advance(&mut world, 25_000);
-            boot(&mut world, 1);
-        }
-        advance(&mut world, 20_000);
+        let mut world = World::new(config.clone(), &plan, Checks::new(&config, &plan));
+        advance(&mut world, 57_000);
         let is_disturbed = world.run(world.now + 20_000 * MS, |world| owned(world) != [0, 16]);
         assert_eq!(is_disturbed, Ok(false), "{was_alone} {config:?}");
         world.inject_fault(Fault::PowerCut { host: 1 });
@@ -79,6 +78,7 @@ fn lossy_host_yields_behind_any_router_even_if_it_was_serving_alone() {
 
 /// Random loss can spare the first probes, so no bound holds for every run.
 #[test]
+#[ignore = "slow; test-env/test runs it"]
 fn host_that_loses_most_outgoing_frames_nearly_always_hands_over_within_three_seconds() {
     let into = Impairment::default();
     let is_late = |seed: &u64| {
@@ -87,8 +87,8 @@ fn host_that_loses_most_outgoing_frames_nearly_always_hands_over_within_three_se
         world.inject_fault(Fault::Port { host: 0, into, out: Impairment { loss: 700, ..into }, ms: FOREVER });
         !world.run(world.now + 3000 * MS, |world| owned(world)[1..].iter().sum::<u32>() == 16).unwrap()
     };
-    let late: Vec<u64> = (10..50).filter(is_late).collect();
-    assert!(late.len() <= 2, "seeds {late:?}");
+    let late: Vec<u64> = (0..400).step_by(2).filter(is_late).collect();
+    assert!(late.len() <= 15, "seeds {late:?}");
 }
 
 #[test]
