@@ -81,11 +81,12 @@ impl ProbeFault {
             ),
             Self::DroppedOnHost { host } => Text::new(
                 format!(
-                    "VIP traffic reaches {host}, but is dropped there before the firewall's input chain, or there is \
-                     no route for the replies"
+                    "VIP traffic reaches {host}, but is dropped there before the firewall's input chain, or the \
+                     replies have no route or are lost on the way"
                 ),
                 "run `onemac status` there, and check its routes, reverse path filtering (rp_filter or `fib` rules) \
-                 and other prerouting rules; other hosts are serving its clients in the meantime",
+                 and other prerouting rules, and its cable and switch port for packet loss; other hosts are serving its \
+                 clients in the meantime",
             ),
             Self::ProbesFiltered { host, port } => Text::new(
                 format!(
@@ -121,7 +122,8 @@ impl ProbeFault {
             }
             Self::GatewayUnreachable { router, answered, .. } if answered.is_empty() => Text::new(
                 format!("router {router} is not responding to any host"),
-                "check the router and the path to it; clients behind it cannot be reached",
+                "check the router and the path to it; clients behind it cannot be reached, unless it is only \
+                 rate-limiting ARP",
             ),
             Self::GatewayUnreachable { router, unanswered, answered } => Text::new(
                 format!(

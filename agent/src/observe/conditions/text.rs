@@ -94,7 +94,8 @@ impl Condition {
             }
             Self::CannotReceive { hosts } => Text::new(
                 format!(
-                    "{} sending heartbeats but not receiving any traffic, and therefore not serving clients",
+                    "{} sending heartbeats but not serving clients, because of a link that loses most or all frames in one \
+                     direction",
                     hosts_with_verb(hosts)
                 ),
                 "check the cable, switch port and VLAN of that host",
