@@ -33,7 +33,7 @@ impl Reception {
             // A peer that was stalled or down has sent nothing in the meantime.
             let known = if previous.incarnation == stamp.incarnation { previous.seq } else { 0 };
             let were_lost = stamp.seq.saturating_sub(known) > 2;
-            let hears_us = matches!(missing, None | Some(Missing::Frames));
+            let hears_us = matches!(missing, None | Some(Missing::Frames | Missing::Body));
             self.gaps = match missing {
                 Some(Missing::Everything) => 0,
                 _ => self.gaps.saturating_add((were_lost && hears_us).into()),
@@ -50,7 +50,8 @@ impl Reception {
         })
     }
 
-    fn is_intermittent(&self, now: Time) -> bool {
+    /// Returns whether the peer hears us, but is heard only now and then.
+    pub fn is_intermittent(&self, now: Time) -> bool {
         self.gaps >= INTERMITTENT_GAPS
             && self.latest.is_some_and(|(at, _)| now.since(at) < LOSSY_PEER_TIMEOUT)
     }

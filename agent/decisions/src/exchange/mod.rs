@@ -306,18 +306,20 @@ impl Exchange {
             peer.missed = if misses { peer.missed.saturating_add(1) } else { 0 };
             if peer.missed >= TRIES {
                 peer.small_mtu_until = Some(now + SMALL_MTU_PERIOD);
+                peer.is_mtu_doubtful = false;
             }
+            peer.is_mtu_doubtful |= peer.reception.is_intermittent(now);
         }
     }
 
     /// Returns the size in bytes of the largest message that reaches all hosts.
     fn max_message_size(&self, now: Time) -> usize {
-        if self.small_mtu_hosts(now).next().is_some() { SMALL } else { MAX_PAYLOAD_LEN }
+        if self.peers.values().any(|peer| Some(now) < peer.small_mtu_until) { SMALL } else { MAX_PAYLOAD_LEN }
     }
 
     /// Returns the hosts that large messages do not reach.
     pub fn small_mtu_hosts(&self, now: Time) -> impl Iterator<Item = &str> {
-        let is_narrow = move |peer: &Peer| peer.small_mtu_until.is_some_and(|until| now < until);
+        let is_narrow = move |peer: &Peer| Some(now) < peer.small_mtu_until && !peer.is_mtu_doubtful;
         self.peers.iter().filter(move |(_, peer)| is_narrow(peer)).map(|(host, _)| host.as_str())
     }
 

@@ -71,6 +71,8 @@ pub struct Peer {
     pub missed: u8,
     /// The time until which the host gets only small messages, because large ones do not reach it.
     pub small_mtu_until: Option<Time>,
+    /// Whether packet loss is the more likely reason why they did not.
+    pub is_mtu_doubtful: bool,
     /// The messages that the host is missing according to its latest heartbeat, sorted by sender tag.
     pub missing: Vec<(u16, Missing)>,
 }
@@ -97,6 +99,7 @@ impl Peer {
             reception: Reception::default(),
             missed: 0,
             small_mtu_until: None,
+            is_mtu_doubtful: false,
             missing: Vec::new(),
         }
     }

@@ -102,7 +102,8 @@ impl Probes {
         // Neighbours are only used for the self-check, which a single-host cluster never needs.
         if config.hosts.len() > 1 && agent.reachability.needs_neighbours() {
             self.prober.neighbours.refresh(now, &path.name);
-            neighbours = self.prober.neighbours.non_members(config, agent);
+            neighbours =
+                self.prober.neighbours.non_members(config, |mac| targets::is_host(config, agent, mac));
             neighbours.retain(|neighbour| !routers.contains(neighbour));
         }
         let can_probe =

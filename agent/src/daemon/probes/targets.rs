@@ -21,6 +21,8 @@ type Entry = (Ipv4Addr, [u8; 6]);
 #[derive(Default)]
 pub(super) struct Neighbours {
     entries: Arc<Mutex<Vec<Entry>>>,
+    /// The entries outside the cluster, as of the last time that there were any.
+    outside: Vec<Entry>,
     next_refresh: Time,
 }
 
@@ -40,11 +42,23 @@ impl Neighbours {
     }
 
     /// Returns the neighbours that are not part of the cluster.
-    pub(super) fn non_members(&self, config: &ClusterConfig, node: &Node) -> Vec<IpAddr> {
-        let entries = self.entries.lock();
-        let outside = entries.iter().filter(|(_, mac)| !is_host(config, node, *mac));
-        let addresses = outside.map(|(address, _)| IpAddr::from(*address));
-        addresses.filter(|address| !is_member(config, *address)).take(NEIGHBOURS_MAX).collect()
+    ///
+    /// The kernel forgets its neighbours when their replies stop arriving, which is when they are needed most. The last known
+    /// ones are therefore kept until there are others.
+    pub(super) fn non_members(
+        &mut self,
+        config: &ClusterConfig,
+        is_host: impl Fn([u8; 6]) -> bool,
+    ) -> Vec<IpAddr> {
+        let is_outside = |(address, mac): &Entry| !is_host(*mac) && !is_member(config, (*address).into());
+        let current: Vec<Entry> =
+            self.entries.lock().iter().copied().filter(is_outside).take(NEIGHBOURS_MAX).collect();
+        if current.is_empty() {
+            self.outside.retain(is_outside);
+        } else {
+            self.outside = current;
+        }
+        self.outside.iter().map(|(address, _)| IpAddr::from(*address)).collect()
     }
 }
 
@@ -107,11 +121,25 @@ mod tests {
         assert_eq!(parse(table, ["eth0", "onemac0"]), [entry(7), entry(9)]);
     }
 
-    #[test]
-    fn next_hops_inside_the_cluster_are_not_probed() {
+    fn config() -> ClusterConfig {
         let text = "{ cluster: c, secret_file: s, vips: [192.0.2.53],
             hosts: [{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }] }";
-        let config = onemac_config::parse("", text).unwrap();
+        onemac_config::parse("", text).unwrap()
+    }
+
+    #[test]
+    fn last_neighbours_are_kept_when_the_kernel_forgets_them() {
+        let mut neighbours = Neighbours::default();
+        // Address 11 belongs to the cluster.
+        for (in_table, probed) in [(7, 7), (11, 7), (8, 8)] {
+            *neighbours.entries.lock() = vec![(Ipv4Addr::new(192, 0, 2, in_table), [2; 6])];
+            assert_eq!(neighbours.non_members(&config(), |_| false), [IpAddr::from([192, 0, 2, probed])]);
+        }
+    }
+
+    #[test]
+    fn next_hops_inside_the_cluster_are_not_probed() {
+        let config = config();
         let hops = [1, 11, 53, 1].map(|n| IpAddr::from([192, 0, 2, n]));
         assert_eq!(routers(&config, hops.to_vec()), hops[..1]);
     }
