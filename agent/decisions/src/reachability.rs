@@ -29,6 +29,8 @@ use self::target::Target;
 
 /// Interval between regular probes, shared across all routers.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// Factor by which a host that cannot receive slows down its probes to a router that may have a rate limit.
+const SLOWDOWN: usize = 4;
 /// Time after which a regular probe counts as lost.
 const TIMEOUT: Duration = Duration::from_millis(400);
 /// Number of probes in a burst, and number of replies required for it to pass.
@@ -88,6 +90,8 @@ pub struct Reachability {
     self_check: Option<SelfCheck>,
     replies: Replies,
     peers_miss_frames: bool,
+    /// Whether this host is out of service because hardly any frames reach it.
+    pub(crate) cannot_receive: bool,
 }
 
 impl Reachability {
@@ -106,6 +110,7 @@ impl Reachability {
             self_check: None,
             replies: Replies::default(),
             peers_miss_frames: false,
+            cannot_receive: false,
         }
     }
 
@@ -386,6 +391,11 @@ impl Reachability {
         }
         let router = self.routers.get(self.rounds % self.routers.len().max(1)).copied();
         let router = router.filter(|it| self.is_checking() || !self.targets[it].needs_backoff(now));
+        // The router spends its rate limit on replies that never arrive, and the serving hosts could not resolve it.
+        let is_wasteful = self.cannot_receive
+            && self.replies.are_missing
+            && !(self.rounds / self.routers.len().max(1)).is_multiple_of(SLOWDOWN);
+        let router = router.filter(|it| !is_wasteful || self.targets[it].has_passed_calibration());
         self.rounds += 1;
         let neighbour = self.current_neighbour().filter(|it| self.needs_neighbours() && Some(*it) != router);
         let round: Vec<IpAddr> = router.into_iter().chain(neighbour).collect();

@@ -211,6 +211,12 @@ impl ResolutionMonitor {
         // The report of a foreign host would expire between slow requests.
         let backs_off = local.agent.reachability.may_limit_arp() && self.foreign_host.is_none();
         let slow = RATE_LIMITED_INTERVAL * vips.clone().filter(|vip| vip.is_ipv4()).count() as u32;
+        // An isolated host can stay that way for hours, and has time to ask again during its listening period.
+        let is_waiting = backs_off && local.agent.is_isolated();
+        if is_waiting {
+            self.holder.resume(local.now);
+        }
+        let is_urgent = local.is_joining() && !is_waiting;
         for vip in vips {
             let version = version_of(vip);
             let Some((source, owner)) = local.request_source(version) else { continue };
@@ -222,7 +228,7 @@ impl ResolutionMonitor {
                 IpVersion::V4 if backs_off => slow,
                 _ => REQUEST_INTERVALS[usize::from(Some(version) != first)],
             };
-            if probe.tracker.poll_request(local.now, if local.is_joining() { joining } else { steady }) {
+            if probe.tracker.poll_request(local.now, if is_urgent { joining } else { steady }) {
                 requests.push(Transmit { kind: FrameKind::Request, source, vip: *vip });
                 if probe.owner.is_none() {
                     // No particular host is expected to reply to this request.

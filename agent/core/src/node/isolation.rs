@@ -19,6 +19,17 @@ pub(super) struct Isolation {
 }
 
 impl Node {
+    /// Returns whether this host is waiting for its network to work, and has yet to start its listening period.
+    pub fn is_isolated(&self) -> bool {
+        self.isolation.isolated
+    }
+
+    /// Returns whether this host is out of service because hardly any frames reach it.
+    pub fn cannot_receive(&self, now: Time) -> bool {
+        self.has_inbound_loss()
+            || self.is_isolated() && now.since(self.isolation.last_frame) >= self.timing.expiry() * 2
+    }
+
     /// Records that the service interface has received frames from other machines. A joining host starts listening on
     /// the first such frame.
     pub(super) fn handle_frame(&mut self, now: Time) {

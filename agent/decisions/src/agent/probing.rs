@@ -23,6 +23,7 @@ impl Agent {
     /// passed to [`Self::reachability`].
     pub fn probe(&mut self, now: Time) -> Vec<Probe> {
         self.reachability.set_peers_miss_frames(now, self.exchange.peers_miss_frames());
+        self.reachability.cannot_receive = self.cannot_receive(now);
         let probes = self.reachability.poll(now, self.unresponsive(now));
         let Agent { reachability, node, configs, .. } = self;
         reachability.record_peer_results(now, |router: IpAddr| {

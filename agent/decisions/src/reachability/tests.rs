@@ -347,3 +347,14 @@ fn missed_heartbeats_trigger_two_bursts_and_no_handover_if_the_router_replies() 
     }
     assert_eq!(host.probes, 20 + 2 * BURST);
 }
+
+#[test]
+fn host_that_cannot_receive_leaves_most_of_a_rate_limit_to_others() {
+    for (mut host, expected) in [(Host::behind_rate_limit(), 10), (Host::healthy(), 40)] {
+        host.reachability.cannot_receive = true;
+        host.run(10_000, |_| false);
+        host.probes = 0;
+        host.run(40_000, |_| false);
+        assert_eq!(host.probes, expected);
+    }
+}
