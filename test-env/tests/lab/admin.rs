@@ -271,6 +271,27 @@ fn hostname_change_keeps_host_identity() -> Result<()> {
     connections.wait_unbroken("through the restart", PATIENCE)
 }
 
+#[test]
+#[ignore = "needs root"]
+fn renaming_hosts_one_at_a_time_keeps_clients_served() -> Result<()> {
+    retry_on_disturbance(renames_hosts)
+}
+
+fn renames_hosts() -> Result<()> {
+    let lab = start_cluster(3)?;
+    let mut renamed = lab.config().clone();
+    renamed.hosts.iter_mut().for_each(|host| host.name += ".example.org");
+    let watch = Prober::new(lab.clients(), 40, 0).watch(Duration::from_millis(100))?;
+    for (host, member) in lab.hosts().iter().zip(&renamed.hosts) {
+        host.write_config(&renamed)?;
+        ensure!(host.stop_agent()?.success());
+        host.start_agent_with(AgentOptions { name: Some(member.name.clone()), ..AgentOptions::default() })?;
+        thread::sleep(Duration::from_millis(4500));
+    }
+    wait_for(&lab, "all hosts to serve", || Ok(lab.hosts().iter().all(|host| owns(host) > 0)))?;
+    ensure_served(watch, "while the hosts are renamed", Duration::from_millis(700))
+}
+
 /// h3 is still waiting for its connections to close when the next configuration adds it back.
 #[test]
 #[ignore = "needs root"]

@@ -1,6 +1,9 @@
 //! Tests a server that repeatedly fails and recovers.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
+use onemac_test_env::dns::Prober;
 
 use super::cluster::{DNS, PATIENCE, service_status, start, wait_owned};
 
@@ -41,4 +44,26 @@ fn hold_down_grows_for_flapping_server() -> Result<()> {
         }
     }
     anyhow::bail!("the pauses do not grow: {pauses:?} seconds were seen");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hold_down_ends_when_no_other_host_can_serve() -> Result<()> {
+    let lab = start(2, &DNS.replace("    check:", "    all_failed: silent\n    check:"))?;
+    wait_owned(&lab, "dns", &[512, 512])?;
+    lab.host(1).kill_nameserver();
+    wait_owned(&lab, "dns", &[0, 1024])?;
+    let flapping = lab.host(2);
+    for _ in 0..ROUNDS * 2 {
+        flapping.kill_nameserver();
+        wait_owned(&lab, "dns", &[0, 0])?;
+        let held = Duration::from_secs(service_status(flapping, "dns")?["held_out_s"].as_u64().unwrap_or(0));
+        flapping.start_nameserver()?;
+        wait_owned(&lab, "dns", &[0, 1024])?;
+        // The wait above would have timed out if a hold-down this long had run its course.
+        if held > PATIENCE + PATIENCE / 4 {
+            return Prober::new(lab.clients(), 20, 20).udp()?.ensure_answered_once("after the last failure");
+        }
+    }
+    anyhow::bail!("the hold-down time did not grow")
 }
