@@ -6,7 +6,7 @@ use onemac_core::node::{ConnectionTracking, Sources};
 use super::keys;
 use crate::core_config::{DEFAULT_SERVICE, services, table};
 
-/// Returns one line for each kind of change: hosts, services, other keys, and the share of clients that move to another
+/// Returns one line for each kind of change: hosts, VIPs, services, other keys, and the share of clients that move to another
 /// host when all hosts are healthy.
 pub fn describe(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
     let mut lines = Vec::new();
@@ -18,6 +18,14 @@ pub fn describe(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
     };
     tell("added hosts", hosts(after, before));
     tell("removed hosts", hosts(before, after));
+    let vips = |of: &ClusterConfig, not: &ClusterConfig| {
+        of.vips.iter().filter(|vip| !not.vips.contains(vip)).map(ToString::to_string).collect::<Vec<_>>()
+    };
+    let (added_vips, removed_vips) = (vips(after, before), vips(before, after));
+    // A change of `vips` may also concern only their order or prefix lengths.
+    let names_vips = !added_vips.is_empty() || !removed_vips.is_empty();
+    tell("added VIPs", added_vips);
+    tell("removed VIPs", removed_vips);
     let weighed = after.hosts.iter().filter_map(|host| {
         let was = before.host(&host.name)?.weight;
         (was != host.weight).then(|| format!("{} from {was} to {}", host.name, host.weight))
@@ -31,10 +39,8 @@ pub fn describe(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
     tell("changed services", changed.cloned().collect());
     let digests = |config: &ClusterConfig| keys::digests(&config.to_yaml(), &[0; 32]);
     let other = keys::differing_keys(&digests(before), &digests(after)).into_iter();
-    tell(
-        "other changed keys",
-        other.filter(|key| !["hosts", "services"].contains(key)).map(Into::into).collect(),
-    );
+    let is_described = |key: &str| ["hosts", "services"].contains(&key) || key == "vips" && names_vips;
+    tell("other changed keys", other.filter(|key| !is_described(key)).map(Into::into).collect());
     let moves = kept.iter().filter_map(|service| {
         let all = |of: &ClusterConfig| {
             table(of, service, &of.hosts.iter().map(|h| h.name.clone()).collect::<Vec<_>>())
@@ -97,6 +103,8 @@ mod tests {
             "clients that move to another host: 25 % of default",
         ];
         assert_eq!(describe(&before, &after), lines);
+        let moved = ClusterConfig { vips: vec![[192, 0, 2, 80].into()], ..before.clone() };
+        assert_eq!(describe(&before, &moved), ["added VIPs: 192.0.2.80", "removed VIPs: 192.0.2.53"]);
     }
 
     #[test]
