@@ -55,7 +55,7 @@ pub fn describe(event: &Event) -> (Level, String) {
         ),
         Event::Isolated => rejoins("the VIP interface is receiving no traffic from any other machine"),
         Event::Unreachable => rejoins(
-            "too few cluster hosts respond, and probes show that this host's own network path is down",
+            "cluster hosts and the router have both stopped responding, so this host's own network path may be down",
         ),
         Event::NewerVersion { hosts } => {
             rejoins(&format!("a newer, incompatible protocol version is in use on {}", hosts.join(", ")))
@@ -98,7 +98,7 @@ pub fn describe(event: &Event) -> (Level, String) {
             (Info, format!("{} is leaving the cluster and handing over its slices", who(host)))
         }
         Event::LeaveCancelled { host } => {
-            (Info, format!("{} has cancelled its shutdown and stays in the cluster", who(host)))
+            (Info, format!("{} is no longer leaving, and stays in the cluster", who(host)))
         }
         Event::Left { host } => (Info, format!("{} has left the cluster", who(host))),
         Event::DeliveryChanged { no_delivery: true } => (

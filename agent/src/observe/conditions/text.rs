@@ -155,7 +155,7 @@ impl Condition {
             ),
             Self::UnlistedHosts { hosts, keys } => Text::new(
                 format!(
-                    "{} running with a different configuration{} and not listed in this host's",
+                    "{} running with a different configuration{} and not listed in this host's config file",
                     hosts_with_verb(hosts),
                     differing(keys)
                 ),
