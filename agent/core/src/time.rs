@@ -70,6 +70,15 @@ impl Timing {
     pub fn silence_timeout(&self) -> Duration {
         self.lease / 2
     }
+
+    /// Returns how long a host may receive nothing from outside the cluster, while a peer is silent, before it stops serving. That
+    /// peer may be running and waiting for its slices or, if it is joining, for its vote.
+    ///
+    /// The timeout is long because the network may simply be idle, in which case the first client has to wait while
+    /// this host rejoins.
+    pub fn isolation_timeout(&self) -> Duration {
+        (self.expiry() * 12).max(Duration::from_secs(10))
+    }
 }
 
 #[cfg(test)]

@@ -7,13 +7,14 @@
 //! plus a short burst when a result is needed quickly.
 //!
 //! This module schedules the probes. `target` keeps the statistics for each probed machine, `replies` those for all of
-//! them together, and `self_check` evaluates the results.
+//! them together, and `self_check` and `uplink` evaluate the results.
 
 mod replies;
 mod self_check;
 mod target;
 #[cfg(test)]
 mod tests;
+mod uplink;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,6 +27,7 @@ use self::replies::Replies;
 pub use self::self_check::{LOSSY_PEER_TIMEOUT, Traffic, UnresponsivePeers};
 use self::self_check::{SelfCheck, Witness};
 use self::target::Target;
+use self::uplink::{Silence, Uplink};
 
 /// Interval between regular probes, shared across all routers.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -89,6 +91,7 @@ pub struct Reachability {
     full_at: Time,
     self_check: Option<SelfCheck>,
     replies: Replies,
+    uplink: Uplink,
     peers_miss_frames: bool,
     /// Whether this host is out of service because hardly any frames reach it.
     pub(crate) cannot_receive: bool,
@@ -109,6 +112,7 @@ impl Reachability {
             full_at: Time::default(),
             self_check: None,
             replies: Replies::default(),
+            uplink: Uplink::default(),
             peers_miss_frames: false,
             cannot_receive: false,
         }
@@ -146,7 +150,7 @@ impl Reachability {
             Some(burst) if burst.target == address => burst.replies += 1,
             _ if target.deadline.take().is_some() => {
                 target.record_regular(now, true);
-                self.replies.record(true);
+                self.replies.record(now, true);
             }
             _ => return target.late_reply = Some(now),
         }
@@ -157,11 +161,14 @@ impl Reachability {
     /// Whether client frames should be passed to [`Self::observe`]. Capturing them costs CPU time, so this is rarely
     /// true.
     pub fn wants_traffic(&self) -> bool {
-        self.self_check.as_ref().is_some_and(SelfCheck::wants_traffic)
+        self.self_check.as_ref().is_some_and(SelfCheck::wants_traffic) || self.uplink.wants_traffic
     }
 
     /// Handles a received frame that provides evidence about this host's network path.
     pub fn observe(&mut self, traffic: Traffic) {
+        if traffic != Traffic::PeerArp {
+            self.uplink.record_client();
+        }
         let Some(check) = &mut self.self_check else { return };
         let is_from_target = match traffic {
             Traffic::Routed => !self.routers.is_empty(),
@@ -174,6 +181,30 @@ impl Reachability {
     /// Whether a self-check is in progress. If so, it must be polled after every step of the agent.
     pub fn is_checking(&self) -> bool {
         self.self_check.is_some()
+    }
+
+    /// Whether [`Self::check_uplink`] must be called after every step of the agent.
+    pub(crate) fn doubts_uplink(&self) -> bool {
+        self.uplink.is_in_doubt()
+    }
+
+    /// Returns whether nothing from outside the cluster reaches this host while a peer is silent. `silent_peer` returns when
+    /// such a peer was last heard.
+    pub(crate) fn check_uplink(&mut self, now: Time, silent_peer: impl FnOnce() -> Option<Time>) -> bool {
+        let silence = self.misses_replies().then(silent_peer).flatten().map(|heard| {
+            let was_dependable = |(address, it): (&IpAddr, &Target)| {
+                it.has_passed_calibration() && it.was_dependable_at(heard, self.routers.contains(address))
+            };
+            Silence {
+                last_reply: self.targets.values().filter_map(|target| target.last_reply).max(),
+                // The peer may have been running until its next heartbeat was due.
+                onset: self.targets.iter().any(was_dependable).then(|| heard + self.timing.heartbeat * 2),
+                short_wait: self.timing.silence_timeout(),
+                long_wait: self.timing.isolation_timeout(),
+            }
+        });
+        self.uplink.update(now, silence);
+        self.uplink.is_down
     }
 
     /// Returns the time of the next poll, if there is anything to probe.
@@ -213,7 +244,12 @@ impl Reachability {
 
     /// Whether hardly any probes get a reply, for whatever reason.
     pub(crate) fn misses_replies(&self) -> bool {
-        self.replies.are_missing && !self.targets.is_empty()
+        self.replies.missing_since.is_some() && !self.targets.is_empty()
+    }
+
+    /// Returns since when hardly any probes have got a reply, provided that a router has ever replied.
+    pub(crate) fn router_lost_since(&self) -> Option<Time> {
+        self.replies.missing_since.filter(|_| self.router_states().next().is_some())
     }
 
     /// Returns the value that was last passed to [`Self::set_peers_miss_frames`].
@@ -267,7 +303,8 @@ impl Reachability {
             return self.targets.values().any(|neighbour| neighbour.confirms_lost_heartbeats(now));
         }
         let mut routers = self.routers().filter(|(address, _)| address.is_ipv6() == ipv6).peekable();
-        routers.peek().is_some() && routers.all(|(_, router)| router.fails_only_here(now))
+        routers.peek().is_some()
+            && routers.all(|(_, router)| router.fails_only_here(now, self.peers_miss_frames))
     }
 
     fn routers(&self) -> impl Iterator<Item = (IpAddr, &Target)> {
@@ -308,7 +345,7 @@ impl Reachability {
         for (address, target) in &mut self.targets {
             if target.deadline.take_if(|deadline| now >= *deadline).is_some() {
                 target.record_regular(now, false);
-                self.replies.record(false);
+                self.replies.record(now, false);
                 self.neighbour += usize::from(Some(*address) == neighbour);
                 self.self_check.iter_mut().for_each(|check| check.record_loss(*address));
             }
@@ -347,7 +384,7 @@ impl Reachability {
         let was_patient = self.length(&burst) >= BURST_LENGTH / 2;
         let probes = if has_passed { burst.replies.min(burst.sent) } else { BURST * u32::from(was_patient) };
         let (target, replies) = (self.targets.entry(burst.target).or_default(), burst.replies.min(probes));
-        self.replies.record_burst(burst.sent, burst.replies, !target.has_passed_calibration());
+        self.replies.record_burst(now, burst.sent, burst.replies, !target.has_passed_calibration());
         if probes > 0 {
             target.record_burst(now, probes, replies, burst.for_self_check);
         }
@@ -393,7 +430,7 @@ impl Reachability {
         let router = router.filter(|it| self.is_checking() || !self.targets[it].needs_backoff(now));
         // The router spends its rate limit on replies that never arrive, and the serving hosts could not resolve it.
         let is_wasteful = self.cannot_receive
-            && self.replies.are_missing
+            && self.replies.missing_since.is_some()
             && !(self.rounds / self.routers.len().max(1)).is_multiple_of(SLOWDOWN);
         let router = router.filter(|it| !is_wasteful || self.targets[it].has_passed_calibration());
         self.rounds += 1;

@@ -10,7 +10,7 @@ use core::time::Duration;
 use serde::Serialize;
 
 use super::membership::Peer;
-use super::{Broken, Node, Phase};
+use super::{Broken, Node, Partition, Phase};
 use crate::health::{Health, Rules};
 use crate::report::HostState;
 use crate::service::Service;
@@ -68,10 +68,16 @@ impl Node {
     }
 
     /// Returns whether a majority, or all peers that may be running, acknowledge this host's reports within `limit`.
+    ///
+    /// With [`Partition::Majority`], the first host of a pair needs no acknowledgements. Its peer cannot serve without it, so holding
+    /// it down would help no client.
     fn is_acked_within(&self, now: Time, limit: Duration) -> bool {
         let in_time = |p: &Peer| p.basis.is_some_and(|basis| now.since(basis) <= limit);
         let mut present = self.possibly_live_peers(now).peekable();
-        self.is_majority(in_time) || present.peek().is_some() && present.all(in_time)
+        let is_quorum_alone = self.partition == Partition::Majority
+            && self.cluster.hosts.len() == 2
+            && self.partition.allows_serving(&self.cluster, |host| *host == self.me);
+        is_quorum_alone || self.is_majority(in_time) || present.peek().is_some() && present.all(in_time)
     }
 
     /// Returns whether acknowledgements from peers are missing or late, so that this host needs to know whether it can
@@ -85,9 +91,35 @@ impl Node {
 
     /// Returns the peers that may be running but do not acknowledge this host in time, each with the time when it was
     /// last heard from.
+    ///
+    /// With [`Partition::Majority`], joining peers are left out. They may lack a quorum for good, so no host may wait for them.
     pub fn unresponsive_peers(&self, now: Time) -> impl Iterator<Item = (&str, Time)> {
         let is_late = move |p: &&Peer| p.basis.is_none_or(|basis| now.since(basis) > self.ack_timeout());
-        self.possibly_live_peers(now).filter(is_late).map(|p| (p.report.host.as_str(), p.heard))
+        let may_serve =
+            |p: &&Peer| self.partition == Partition::Serve || p.report.state != HostState::Joining;
+        self.possibly_live_peers(now)
+            .filter(is_late)
+            .filter(may_serve)
+            .map(|p| (p.report.host.as_str(), p.heard))
+    }
+
+    /// Returns the peers that have been heard after `since` and could serve if this host stopped, whether or not they are held down.
+    ///
+    /// There are none with [`Partition::Majority`], because they might need this host for a quorum.
+    pub fn possible_successors(&self, now: Time, since: Time) -> impl Iterator<Item = &str> {
+        let could_serve = move |p: &&Peer| {
+            self.partition == Partition::Serve
+                && p.heard > since
+                && now.since(p.heard) < SILENT_PEER_TIMEOUT
+                && matches!(p.report.state, HostState::Joining | HostState::Serving)
+                && p.report.config == self.cluster.config
+                && self
+                    .cluster
+                    .services
+                    .iter()
+                    .any(|service| service.may_run_on(&self.cluster, &p.report.host))
+        };
+        self.configured_peers().filter(could_serve).map(|p| p.report.host.as_str())
     }
 
     /// Returns the last [`super::Input::Reachability`] result, if it is still relevant.
@@ -141,8 +173,22 @@ impl Node {
         self.hold_down.reachability = answered;
         let now = self.last_step;
         self.clear_stale_reachability(now);
-        // The frame that proved the network to work may be the only one for a second or more.
-        if answered == Some(true) && now.since(self.isolation.last_frame) < self.timing.heartbeat {
+        if answered == Some(true) {
+            self.reconsider_last_frame(now);
+        }
+    }
+
+    /// Records whether too little reaches this host for it to serve.
+    pub(super) fn set_inbound_loss(&mut self, loss: bool) {
+        self.hold_down.inbound_loss = loss;
+        if !loss {
+            self.reconsider_last_frame(self.last_step);
+        }
+    }
+
+    /// Counts the frame that has just proved the network to work, because it may be the only one for a second or more.
+    fn reconsider_last_frame(&mut self, now: Time) {
+        if now.since(self.isolation.last_frame) < self.timing.heartbeat {
             self.handle_frame(now);
         }
     }
@@ -284,7 +330,7 @@ mod tests {
     fn lease_expiry_with_responsive_majority_causes_no_hold_down() {
         for (answered_ago, is_sound) in [(0, true), (800, false)] {
             let mut node = host(&["a", "c"]);
-            (node.partition, node.lease.granted) = (super::super::Partition::Majority, Some(NOW));
+            (node.partition, node.lease.granted) = (Partition::Majority, Some(NOW));
             answered(&mut node, answered_ago, None);
             node.check_lease(NOW, ms(0));
             assert_eq!((node.incarnation(), node.is_stable()), (8, is_sound));

@@ -145,7 +145,8 @@ pub enum Input {
     /// [`Node::needs_reachability_probe`](super::Node::needs_reachability_probe) returns true.
     #[serde(rename = "Reached")]
     Reachability(Option<bool>),
-    /// Whether this host loses most incoming frames while a peer that hears it is running. If so, it must not serve.
+    /// Whether this host loses most incoming frames, or all from outside the cluster, while a peer that hears it may be
+    /// running. If so, it must not serve.
     InboundLoss(bool),
     /// A host's [`Extras`] have changed. They apply from its next report onwards.
     Extras {

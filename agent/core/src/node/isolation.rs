@@ -1,12 +1,11 @@
 //! Detects that this host receives nothing, in which case it must not take the silence of its peers for their failure.
 
 use core::mem::take;
-use core::time::Duration;
 
 use serde::Serialize;
 
 use super::membership::Peer;
-use super::{Broken, Event, Node, Phase, Recipients};
+use super::{Broken, Event, Node, Partition, Phase, Recipients};
 use crate::time::Time;
 
 /// Whether frames from other machines reach this host.
@@ -57,7 +56,7 @@ impl Node {
             let silent = now.since(self.isolation.last_frame);
             silent >= self.timing.silence_timeout()
                 && self.membership.peers.values().filter(long).count() >= 2
-                || silent >= self.isolation_timeout()
+                || silent >= self.timing.isolation_timeout()
                     && self.membership.live_peers().next().is_none()
                     && self.cluster.hosts.len() > 1
         };
@@ -81,12 +80,15 @@ impl Node {
         true
     }
 
-    /// Returns how long a host without live peers may receive no frames at all before it reports that it is isolated. A peer
-    /// may be running and waiting for its slices or, if it is joining, for its vote.
+    /// Returns when the latest of the configured hosts that are silent now was last heard, or time zero if none of them ever was.
+    /// Such a host may hear this one and stand by for it.
     ///
-    /// The timeout is long because the network may simply be idle, in which case the first client has to wait while
-    /// this host rejoins.
-    pub fn isolation_timeout(&self) -> Duration {
-        (self.timing.expiry() * 12).max(Duration::from_secs(10))
+    /// Returns `None` with [`Partition::Majority`], where it could not serve in place of a host that has a quorum.
+    pub fn silent_peer(&self, now: Time) -> Option<Time> {
+        let others = self.cluster.hosts.keys().filter(|host| **host != self.me);
+        let heard = others.map(|host| self.membership.peers.get(host).map(|peer| peer.heard));
+        let silent =
+            heard.filter(|heard| heard.is_none_or(|at| now.since(at) >= self.timing.silence_timeout()));
+        silent.map(Option::unwrap_or_default).max().filter(|_| self.partition == Partition::Serve)
     }
 }

@@ -13,7 +13,7 @@ use super::agreement::member;
 use super::config_groups::UnlistedHost;
 use super::lease::is_overdue;
 use super::peer_events::events_between;
-use super::{Broken, EARLY_HEARTBEAT_DIVISOR, Event, Node, Phase};
+use super::{Broken, EARLY_HEARTBEAT_DIVISOR, Event, Node, Partition, Phase};
 use crate::report::{Extras, HostState, ReceivedReport, Report, ReportExtension, Stamp};
 use crate::time::Time;
 
@@ -166,9 +166,10 @@ impl Node {
         let isolated = report.isolated
             && report.state == HostState::Joining
             && !self.is_rule_disabled(Broken::WaitForIsolatedPeers);
+        let back = old.filter(|o| now.since(o.heard) < self.timing.silence_timeout()).map(|o| o.back);
+        let isolated = isolated || self.is_unreachable_joiner(now, &report, back, basis);
         let alive = report.state != HostState::Left && !isolated;
         let lost = report.isolated && old.is_some_and(|o| o.lost);
-        let back = old.filter(|o| now.since(o.heard) < self.timing.silence_timeout()).map(|o| o.back);
         let overdue_contacts = match is_overdue(&self.timing, basis, now) {
             true => {
                 (same_incarnation.map_or(0, |o| o.overdue_contacts) + u8::from(back.is_none())).clamp(1, 2)
@@ -198,6 +199,22 @@ impl Node {
             heard_majority,
             constant_since,
         });
+    }
+
+    /// Returns whether a joining peer that has been heard since `back` does not hear this host, and would block agreement for as
+    /// long as that lasts. With [`Partition::Majority`] it can be left out of the view, because it cannot serve without a quorum.
+    fn is_unreachable_joiner(
+        &self,
+        now: Time,
+        report: &Report,
+        back: Option<Time>,
+        basis: Option<Time>,
+    ) -> bool {
+        self.partition == Partition::Majority
+            && self.serves()
+            && report.state == HostState::Joining
+            && back.is_some_and(|since| now.since(since) >= self.timing.expiry())
+            && is_overdue(&self.timing, basis, now)
     }
 
     /// Returns whether the current or the staged config lists `host`.

@@ -311,7 +311,7 @@ impl Node {
             Input::Scanned(scan) => self.handle_scan(&scan),
             Input::ConnectionsListed { host, round, slices } => self.handle_list(host, round, &slices),
             Input::Reachability(answered) => self.set_reachability(answered),
-            Input::InboundLoss(loss) => self.hold_down.inbound_loss = loss,
+            Input::InboundLoss(loss) => self.set_inbound_loss(loss),
             Input::Mac(mac) => {
                 if core::mem::replace(&mut self.mac, mac) != mac {
                     self.outbox.queue_broadcast();

@@ -14,6 +14,7 @@ impl Agent {
     pub fn is_probing_due(&self, now: Time) -> bool {
         self.reachability.next_deadline().is_some_and(|due| now >= due)
             || self.reachability.is_checking()
+            || self.reachability.doubts_uplink()
             || self.needs_reachability_probe(now)
             || self.has_inbound_loss()
             || self.reachability.peers_miss_frames() != self.exchange.peers_miss_frames()
@@ -47,7 +48,9 @@ impl Agent {
         }
         // Missing replies alone may be due to a rate limit, and missing heartbeats to the peer's link. Together they point to this
         // host. Unlike the self-check, this also applies to a host that serves alone while its peers are held down.
-        let has_loss = self.reachability.misses_replies() && self.exchange.hears_peers_intermittently(now);
+        let is_lossy = self.reachability.misses_replies() && self.exchange.hears_peers_intermittently(now);
+        let is_uplink_down = self.reachability.check_uplink(now, || self.node.silent_peer(now));
+        let has_loss = is_lossy || is_uplink_down || self.is_behind_lossy_uplink(now);
         if has_loss != self.has_inbound_loss() {
             self.handle(now, Input::InboundLoss(has_loss));
         }
@@ -59,6 +62,22 @@ impl Agent {
         if self.reachability.is_checking() && self.unresponsive_peers(now).any(|(peer, _)| peer == host) {
             self.reachability.observe(Traffic::PeerArp);
         }
+    }
+
+    /// Returns whether the router replies to a peer but hardly to this host, and this host cannot simply hand its slices over.
+    ///
+    /// The loss has then made that peer drop out of the view. It would do so again if this host rejoined, so the result holds for
+    /// as long as the router replies only to the peer.
+    fn is_behind_lossy_uplink(&self, now: Time) -> bool {
+        let Some(since) = self.reachability.router_lost_since() else { return false };
+        let reaches_router = |host: &str| {
+            // A router with a rate limit may be spending all of its replies on that peer, so lost heartbeats must confirm the loss.
+            let limited = self.extras_of(host).router_is_rate_limited;
+            let is_evidence = !limited.v4 && !limited.v6 || self.exchange.hears_intermittently(now, host);
+            is_evidence && self.probe_results_for(host).routers.values().any(|replies| *replies)
+        };
+        let peers = || self.possible_successors(now, since).filter(|host| reaches_router(host));
+        peers().next().is_some() && (self.has_inbound_loss() || !peers().any(|host| self.is_peer_alive(host)))
     }
 
     fn unresponsive(&self, now: Time) -> Option<UnresponsivePeers> {

@@ -65,6 +65,11 @@ impl Exchange {
             && !peers().any(|peer| peer.reception.is_steady(now, &self.timing))
     }
 
+    /// Returns whether this peer hears this host, but is heard only now and then.
+    pub(crate) fn hears_intermittently(&self, now: Time, host: &str) -> bool {
+        self.peers.get(host).is_some_and(|peer| peer.proven && peer.reception.is_intermittent(now))
+    }
+
     /// Returns whether more than a quarter of the running peers were missing this host's frames when it sent its last
     /// heartbeat, although its other messages reached them.
     pub(crate) fn peers_miss_frames(&self) -> bool {

@@ -1,5 +1,7 @@
 //! Tracks whether replies arrive from any probed machine at all.
 
+use onemac_core::time::Time;
+
 /// Number of consecutive losses after which replies count as missing. A rate limit rarely causes that many.
 const FALL: u32 = 5;
 /// Number of consecutive replies, or of replies among the last 16 probes, after which they no longer do. A link that loses most
@@ -12,23 +14,24 @@ const RISE_SCATTERED: u32 = 8;
 pub(super) struct Replies {
     /// The newest probe is in bit 0. A set bit is a lost probe.
     losses: u16,
-    pub are_missing: bool,
+    /// Since when replies have been missing, if they are.
+    pub missing_since: Option<Time>,
 }
 
 impl Replies {
     /// Records the result of a probe.
-    pub fn record(&mut self, replied: bool) {
+    pub fn record(&mut self, now: Time, replied: bool) {
         self.losses = self.losses << 1 | u16::from(!replied);
         if self.losses.trailing_ones() >= FALL {
-            (self.losses, self.are_missing) = (u16::MAX, true);
+            (self.losses, self.missing_since) = (u16::MAX, self.missing_since.or(Some(now)));
         } else if self.losses.trailing_zeros() >= RISE || self.losses.count_zeros() >= RISE_SCATTERED {
-            self.are_missing = false;
+            self.missing_since = None;
         }
     }
 
     /// Records the result of a burst. If a rate limit may have cut it short, it counts as a single probe.
-    pub fn record_burst(&mut self, probes: u32, replies: u32, may_be_limited: bool) {
+    pub fn record_burst(&mut self, now: Time, probes: u32, replies: u32, may_be_limited: bool) {
         let probes = if may_be_limited && replies < probes { 1 } else { probes };
-        (0..probes).rev().for_each(|probe| self.record(probe < replies));
+        (0..probes).rev().for_each(|probe| self.record(now, probe < replies));
     }
 }

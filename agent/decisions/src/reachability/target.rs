@@ -159,7 +159,7 @@ impl Target {
 
     /// Whether it is neither failing nor lossy.
     pub fn is_reliable(&self) -> bool {
-        self.failing_since.is_none() && !self.is_lossy
+        (self.failing_since.is_none() || self.is_back()) && !self.is_lossy
     }
 
     /// Whether a burst is needed, for calibration or because new evidence contradicts the recorded state.
@@ -172,12 +172,17 @@ impl Target {
     }
 
     /// Whether probes from this host fail while the machine replies to another host.
-    pub fn fails_only_here(&self, now: Time) -> bool {
+    ///
+    /// A machine that has never replied may just be ignoring this host's probes, so it counts only if `peers_miss_frames`.
+    pub fn fails_only_here(&self, now: Time, peers_miss_frames: bool) -> bool {
         let has_lasted = self.failing_since.is_some_and(|since| now.since(since) >= DETECTION_TIME);
         // A router that goes down or comes up loses one contiguous run of probes. Scattered losses of probes or heartbeats
         // rule that out immediately.
         let is_scattered = runs(self.losses & 0xff) > 1 || self.loses_heartbeats(now);
-        self.loses_most_probes(now) && self.replies_to_peer(now) && (is_scattered || has_lasted)
+        (self.mac.is_some() || peers_miss_frames)
+            && self.loses_most_probes(now)
+            && self.replies_to_peer(now)
+            && (is_scattered || has_lasted)
     }
 
     /// Whether this machine is running but misses most probes, while the peers keep missing this host's heartbeats.
@@ -188,10 +193,10 @@ impl Target {
     fn loses_most_probes(&self, now: Time) -> bool {
         // A handover over a link that delays frames would duplicate replies. The self-check deals with such a link.
         let is_delayed = self.late_reply.is_some_and(|at| now.since(at) < DETECTION_TIME * 2);
-        self.mac.is_some()
-            && !is_delayed
+        !is_delayed
             && self.failing_since.is_some_and(|since| now.since(since) >= LATE_REPLIES)
             && self.lost_of_last(4) > 0
+            && (!self.is_back() || self.loses_heartbeats(now))
     }
 
     /// Returns the MAC address to send the next probe to.
@@ -218,7 +223,15 @@ impl Target {
     }
 
     fn is_dependable(&self) -> bool {
-        self.lost_of_last(3) == 0 && self.losses.count_ones() <= 1
+        self.lost_of_last(3) == 0 && self.losses.count_ones() <= 1 || self.is_back()
+    }
+
+    /// Whether it replies again after a single outage. The burst that would confirm this may have to wait for tokens.
+    fn is_back(&self) -> bool {
+        self.failing_since.is_some()
+            && self.lost_of_last(1) == 0
+            && runs(self.losses) == 1
+            && self.has_passed_calibration()
     }
 
     fn lost_of_last(&self, probes: u32) -> u32 {

@@ -305,6 +305,22 @@ fn router_counts_as_reliable_soon_after_an_outage() {
 }
 
 #[test]
+fn first_reply_after_an_outage_counts_even_without_tokens_for_a_burst() {
+    let mut host = Host::healthy();
+    host.run(8000, |_| false);
+    assert!(host.reachability.is_cut_off(host.now(), false));
+    host.reachability.full_at = host.now() + TOKEN * (BUCKET - 2 * BURST);
+    let before = host.probes;
+    host.run(1000, |_| true);
+    assert_eq!(host.probes, before + 1);
+    assert!(!host.reachability.is_cut_off(host.now(), false));
+    assert!(host.reachability.router_states().eq([(ROUTER, true)]));
+    host.hear_peer();
+    host.run(300, |_| false);
+    assert_eq!(host.verdict(), Some(false), "a second fault must fail the self-check");
+}
+
+#[test]
 fn neighbours_are_tried_in_turn_until_one_replies() {
     let neighbours = [7, 8, 9].map(|n| IpAddr::from([192, 0, 2, n]));
     let mut reachability = Host::new().reachability;

@@ -187,7 +187,9 @@ fn describe(input: &Input) -> String {
         Input::Reachability(None) => "the state of this host's network path is unknown".into(),
         Input::Reachability(Some(true)) => "this host's network path is working".into(),
         Input::Reachability(Some(false)) => "this host's network path is down".into(),
-        Input::InboundLoss(true) => "this host loses most incoming frames, and a peer can take over".into(),
+        Input::InboundLoss(true) => {
+            "this host loses most frames from outside the cluster, and a peer may take over".into()
+        }
         Input::InboundLoss(false) => "incoming frames arrive again, or no peer can take over".into(),
         Input::Renewed { .. } => "the kernel applied the lease renewal".into(),
         Input::ProbeResults(_) => "new results from the ARP and NDP probes".into(),
