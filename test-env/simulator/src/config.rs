@@ -115,16 +115,17 @@ impl Config {
         if partition.is_none() && SimRng::new(seed, 12).chance(100) {
             return Self::admin_from_seed(seed, hosts);
         }
-        let config = Self::faults_from_seed(seed, hosts, partition);
-        match SimRng::new(seed, 15).chance(100) {
-            true => Config {
-                kind: RunKind::Persistent,
-                frames_every_ms: config.frames_every_ms.max(100),
-                ..config
-            }
-            .with_warmup(),
-            false => config,
+        match SimRng::new(seed, 15).chance(150) {
+            true => Self::persistent_from_seed(seed, hosts, partition),
+            false => Self::faults_from_seed(seed, hosts, partition),
         }
+    }
+
+    /// Derives a run whose faults never heal from a seed.
+    pub fn persistent_from_seed(seed: u64, hosts: Option<usize>, partition: Option<Partition>) -> Self {
+        let config = Self::faults_from_seed(seed, hosts, partition);
+        Config { kind: RunKind::Persistent, frames_every_ms: config.frames_every_ms.max(100), ..config }
+            .with_warmup()
     }
 
     /// Derives an admin run from a seed. It uses few hosts, because admin mistakes need no more and do the most harm in

@@ -11,7 +11,7 @@ use onemac_sim::fault::{PlannedFault, plan};
 use onemac_sim::run::run_to_end;
 use onemac_sim::scenarios::violations;
 use onemac_sim::shorten::shorten;
-use onemac_sim::summary::{Series, Summary, run_all};
+use onemac_sim::summary::{Runs, Series, Summary, run_all};
 use onemac_sim::world::Severity;
 use onemac_testkit::progress;
 
@@ -39,8 +39,12 @@ struct Arguments {
     /// of this kind.
     #[arg(long, conflicts_with = "policy")]
     admin: bool,
+    /// Only do runs with faults that never heal, or with a power cut and an outdated secret. By default, about one run in
+    /// seven is of this kind.
+    #[arg(long, conflicts_with = "admin")]
+    persistent: bool,
     /// Do the separate series of runs with `link: relay`, in which the router has a neighbour cache.
-    #[arg(long, conflicts_with_all = ["policy", "admin", "without", "threads", "no_shrink"])]
+    #[arg(long, conflicts_with_all = ["policy", "admin", "persistent", "without", "threads", "no_shrink"])]
     relay: bool,
     /// Number of runs to execute in parallel. Defaults to one per CPU.
     #[arg(long)]
@@ -81,7 +85,11 @@ fn main() -> ExitCode {
             Policy::Serve => Partition::Serve,
             Policy::Majority => Partition::Majority,
         }),
-        admin: arguments.admin,
+        runs: match (arguments.admin, arguments.persistent) {
+            (true, _) => Runs::Admin,
+            (_, true) => Runs::Persistent,
+            _ => Runs::Mixed,
+        },
         mutation: arguments.without,
         threads: threads.unwrap_or(1),
         max_violations: arguments.enough,
@@ -107,16 +115,7 @@ fn main() -> ExitCode {
         let config = series.config(*seed);
         let (short, how) = shorten(&config, &plan(&config), violation);
         tell(&config, &short);
-        println!(
-            "seed {seed}: {} hosts, policy {:?}, heartbeat {:?}, lease {:?}, gossip apart {}, router {:?}, a client every {} ms",
-            config.hosts,
-            config.partition,
-            config.timing.heartbeat,
-            config.timing.lease,
-            config.own_network,
-            config.router,
-            config.frames_every_ms
-        );
+        describe(&config);
         println!("{violation}\nthe same with fewer faults:");
         short.iter().for_each(|planned| println!("{planned}"));
         println!("{how}");
@@ -130,9 +129,24 @@ fn main() -> ExitCode {
     } else if arguments.tell {
         let config = series.config(series.from);
         tell(&config, &plan(&config));
+        describe(&config);
     }
     print(&summary, begun.elapsed().as_secs_f64());
     if summary.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn describe(config: &Config) {
+    println!(
+        "seed {}: {} hosts, policy {:?}, heartbeat {:?}, lease {:?}, gossip apart {}, router {:?}, a client every {} ms",
+        config.seed,
+        config.hosts,
+        config.partition,
+        config.timing.heartbeat,
+        config.timing.lease,
+        config.own_network,
+        config.router,
+        config.frames_every_ms
+    );
 }
 
 fn run_relay_series(series: &Series, tell: bool) -> ExitCode {

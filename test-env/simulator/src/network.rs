@@ -138,9 +138,9 @@ impl Network {
         &self.links[from * self.hosts + to]
     }
 
-    /// Whether no link is faulty, and the network neither loses nor delays packets.
-    pub fn is_healthy(&self) -> bool {
-        self.loss == 0 && self.slow_us <= 8_000 && self.links.iter().all(Vec::is_empty)
+    /// Returns whether a link loses all packets.
+    pub fn is_cut(&self, from: usize, to: usize) -> bool {
+        self.impairments(from, to).iter().any(|it| it.loss == 1000)
     }
 
     /// Clears all faults.

@@ -11,6 +11,17 @@ use crate::fault::plan;
 use crate::run::run_to_end;
 use crate::world::{Counts, ToleratedOverlaps, Violation};
 
+/// The kinds of runs in a series.
+#[derive(Clone, Copy, Debug)]
+pub enum Runs {
+    /// The seed decides.
+    Mixed,
+    /// Only admin runs.
+    Admin,
+    /// Only runs whose faults never heal.
+    Persistent,
+}
+
 /// Specifies which runs to execute.
 #[derive(Clone, Debug)]
 pub struct Series {
@@ -22,8 +33,8 @@ pub struct Series {
     pub hosts: Option<usize>,
     /// Partition policy, or `None` to let the seed decide.
     pub partition: Option<Partition>,
-    /// Whether all runs are admin runs.
-    pub admin: bool,
+    /// The kinds of runs.
+    pub runs: Runs,
     /// Protocol rule to disable, if any.
     pub mutation: Option<Mutation>,
     /// Number of threads.
@@ -35,9 +46,10 @@ pub struct Series {
 impl Series {
     /// Returns the parameters of the run for a seed.
     pub fn config(&self, seed: u64) -> Config {
-        let config = match self.admin {
-            true => Config::admin_from_seed(seed, self.hosts),
-            false => Config::from_seed(seed, self.hosts, self.partition),
+        let config = match self.runs {
+            Runs::Mixed => Config::from_seed(seed, self.hosts, self.partition),
+            Runs::Admin => Config::admin_from_seed(seed, self.hosts),
+            Runs::Persistent => Config::persistent_from_seed(seed, self.hosts, self.partition),
         };
         Config { mutation: self.mutation, ..config }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::{Log, Prober};
 use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::pair::drop_at_switch;
 use onemac_test_env::{
     Delay, Direction, Lab, Plan, SlowLink, TrafficClass, ensure_on_time, has_warning, owned_slices,
 };
@@ -112,6 +113,20 @@ fn partition_reachable_from_router_serves() -> Result<()> {
 fn unreachable_partition_yields_even_with_first_host() -> Result<()> {
     let rules = |_: &Lab| "iifname { router, lan, h3, h4 } oifname { h1, h2 } drop".into();
     ensure_spared_hosts_take_over(4, rules, &[3, 4])
+}
+
+/// The hosts that are cut off are a quorum and acknowledge each other, so only the silence of the router and the clients shows
+/// that they must yield. h1 loses its lease in the meantime.
+#[test]
+#[ignore = "needs root"]
+fn unreachable_partition_yields_even_with_a_quorum() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(3))?;
+    let clients = Prober::new(lab.clients(), 20, 20);
+    let watch = clients.watch(EVERY)?;
+    drop_at_switch(&lab, "iifname { router, lan, h1 } oifname { h2, h3 }")?;
+    wait_all_owned_by(&lab, &[1])?;
+    lab.wait_until("h1 serves all clients", PATIENCE, || Ok(clients.udp()?.lost() == 0))?;
+    watch.stop()?.ensure_no_duplicates("while the uplink is down")
 }
 
 /// Injects a fault on h2 in a four-host cluster. h2 may either keep serving or be held down. The other hosts must keep

@@ -275,7 +275,13 @@ fn cannot_tell_who_failed(config: &Config, plan: &[PlannedFault]) -> bool {
         Router::None => (1..=100).contains(&config.frames_every_ms),
         Router::RateLimited => false,
     };
-    !has_witness && plan.iter().any(|p| matches!(p.fault, Fault::CannotReceive { .. } | Fault::Port { .. }))
+    let stops_receiving = |p: &PlannedFault| {
+        matches!(
+            p.fault,
+            Fault::CannotReceive { .. } | Fault::Port { .. } | Fault::Uplink { inbound_loss: 1.., .. }
+        )
+    };
+    !has_witness && plan.iter().any(stops_receiving)
 }
 
 /// Returns whether a host's frames are delayed by more than 0.4 leases in both directions. Its report that it is held

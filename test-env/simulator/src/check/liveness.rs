@@ -2,12 +2,13 @@
 //! persist.
 //!
 //! The bound is measured from the last change, which is the start or end of a fault or an operator action. Hold-downs
-//! do not extend it. The check is skipped while links between individual hosts are faulty, or while hosts have a faulty
-//! kernel or run different configs or releases. Different configs are covered by `served`.
+//! do not extend it.
 
 use std::time::Duration;
 
 use onemac_core::node::Partition;
+use onemac_core::service::Service;
+use onemac_core::view::Cluster;
 use onemac_decisions::reachability::LOSSY_PEER_TIMEOUT;
 
 use crate::clock::{MS, SimTime, nanos};
@@ -37,10 +38,15 @@ pub fn cut_off_bound(config: &Config) -> SimTime {
 /// Returns the time bound that applies under the world's current faults.
 pub fn bound(world: &World) -> SimTime {
     let config = &world.config;
-    let agents = || world.hosts.iter().filter_map(|host| Some((host, host.node.as_ref()?)));
-    let more = |(host, agent): (&Host, &onemac_decisions::agent::Agent)| match () {
-        () if host.port != Default::default() => on_slowest_clock(LOSSY_PEER_TIMEOUT),
-        () if host.cannot_receive > 0 && !host.unplugged => on_slowest_clock(agent.isolation_timeout()),
+    let agents = || world.hosts.iter().filter(|host| host.node.is_some());
+    let isolation_timeout = on_slowest_clock(config.timing.isolation_timeout());
+    let more = |host: &Host| match () {
+        () if host.port != Default::default() || (1..1000).contains(&host.uplink_loss) => {
+            on_slowest_clock(LOSSY_PEER_TIMEOUT)
+        }
+        () if host.cannot_receive > 0 && !host.unplugged => isolation_timeout,
+        // The wait for client frames begins when five probes have been lost.
+        () if host.uplink_loss > 0 => cut_off_bound(config) + isolation_timeout,
         () if host.has_broken_client_path() && !host.unplugged => cut_off_bound(config),
         () => 0,
     };
@@ -75,19 +81,25 @@ impl Liveness {
     }
 }
 
-/// Returns whether the bound applies under the current faults.
+/// Returns whether the clients of a host may expect service.
 fn is_covered(world: &World) -> bool {
-    let agents = || world.hosts.iter().filter_map(|host| Some((host.version, host.node.as_ref()?.config())));
-    let is_working = |host: &Host| {
-        host.kernel.refuses == 0
-            && host.kernel.stuck_until.max(host.kernel.no_renewals_until).max(host.paused_until) <= world.now
-    };
-    world.has_clients()
-        && world.foreign_owners == 0
-        && !world.has_unmodelled_machines
-        && world.network.is_healthy()
-        && world.hosts.iter().all(is_working)
-        && agents().all(|agent| Some(agent) == agents().next())
+    world.has_clients() && world.foreign_owners == 0 && !world.has_unmodelled_machines
+}
+
+/// Returns whether nothing is wrong with a host or with its path to the clients.
+fn is_healthy(world: &World, host: &Host) -> bool {
+    host.is_running(world.now)
+        && host.kernel.refuses == 0
+        && host.kernel.stuck_until.max(host.kernel.no_renewals_until) <= world.now
+        && !host.is_leaving()
+        && !host.has_broken_client_path()
+        && host.port == <(Impairment, Impairment)>::default()
+}
+
+/// Returns whether two hosts have the same secret, protocol version and config, so that they can serve together.
+fn are_compatible(a: &Host, b: &Host) -> bool {
+    let side = |host: &Host| (host.uses_old_secret, host.version, host.node.as_ref().map(|it| it.config()));
+    side(a) == side(b)
 }
 
 /// Returns a serving host of weight 0 on a side that includes release 0.1. It takes no slices, but hosts with another
@@ -106,40 +118,57 @@ fn serving_without_last_resort(world: &World) -> Option<&Host> {
 /// Returns whether the clients of a host count as served.
 ///
 /// Those of a host that loses nearly all incoming frames do not, provided that it has a router or neighbour to probe.
-/// Without one, the hosts cannot tell which of them is losing the frames.
+/// Without one, the hosts cannot tell which of them is losing the frames. Nor can hosts behind a failed uplink tell that from an
+/// idle network if they have never learned of a machine outside the cluster.
 fn is_reachable(world: &World, host: &Host) -> bool {
-    !host.has_broken_client_path() && (host.port.0.loss < UNUSABLE_LOSS || !world.can_probe(host))
+    host.uplink_loss > 0 && !world.has_probe_target(host)
+        || !host.has_broken_client_path() && (host.port.0.loss < UNUSABLE_LOSS || !world.can_probe(host))
 }
 
 /// Returns the slices that a healthy host could serve and that no reachable host serves.
 fn unserved(world: &World) -> Vec<u32> {
-    let serves = world.served_slices();
-    let reachable = world.hosts.iter().zip(&serves).filter(|(host, _)| is_reachable(world, host));
-    let served = reachable.fold(Mask::default(), |all, (_, slices)| all.or(slices));
-    let slices = world.config.slices;
+    let (serves, slices, all) = (world.served_slices(), world.config.slices, 0..world.hosts.len());
+    let reachable = || all.clone().filter(|host| is_reachable(world, &world.hosts[*host]));
+    let served = reachable().fold(Mask::default(), |served, host| served.or(&serves[host]));
     if served.len() == slices * world.config.services.len() as u32 {
         return Vec::new();
     }
-    // Only one side may serve if the secrets differ, even if a service's `hosts` are all on the other side.
-    let serving = world.hosts.iter().zip(&serves).find(|(_, slices)| !slices.is_empty());
-    let serving = serving.map(|(host, _)| host).or_else(|| serving_without_last_resort(world));
-    let is_healthy = |host: usize| {
-        let h = &world.hosts[host];
-        h.node.is_some()
-            && serving.is_none_or(|other| other.uses_old_secret == h.uses_old_secret)
-            && !h.is_leaving()
-            && !h.has_broken_client_path()
-            && h.port == <(Impairment, Impairment)>::default()
+    // Hosts that cannot agree with a serving host must stand by, even if a service's `hosts` are all among them.
+    let is_serving = |host: &usize| !serves[*host].is_empty();
+    let serving = all.clone().find(is_serving).map(|host| &world.hosts[host]);
+    let mut healthy = all.clone().filter(|host| is_healthy(world, &world.hosts[*host])).peekable();
+    let first = healthy.peek().map(|host| &world.hosts[*host]);
+    let Some(side) = serving.or_else(|| serving_without_last_resort(world)).or(first) else {
+        return Vec::new();
     };
-    let Some(agent) =
-        (0..world.hosts.len()).find(|host| is_healthy(*host)).and_then(|h| world.hosts[h].node.as_ref())
-    else {
+    let is_blocked_by = |host: usize, other: usize| {
+        let h = &world.hosts[other];
+        let loses_frames_unknowingly = h.port != Default::default() && !world.can_probe(h);
+        h.node.as_ref().is_some_and(|agent| agent.state().is_serving())
+            && (world.network.is_cut(host, other) || loses_frames_unknowingly)
+    };
+    let can_agree = |host: &usize| {
+        are_compatible(side, &world.hosts[*host]) && !reachable().any(|other| is_blocked_by(*host, other))
+    };
+    let servable = servable(world, &healthy.filter(can_agree).collect::<Vec<_>>());
+    servable
+        .into_iter()
+        .flat_map(|i| i * slices..(i + 1) * slices)
+        .filter(|it| !served.contains(*it))
+        .collect()
+}
+
+/// Returns the indexes of the services that the config allows these hosts to serve without the others.
+fn servable(world: &World, hosts: &[usize]) -> Vec<u32> {
+    let Some(agent) = hosts.first().and_then(|host| world.hosts[*host].node.as_ref()) else {
         return Vec::new();
     };
     let cluster = agent.configs.start_params().cluster;
-    let has_quorum = world.config.partition == Partition::Serve
-        || Partition::Majority.allows_serving(&cluster, |host| index(host).is_some_and(is_healthy));
-    let mut members = world.members(is_healthy);
+    let hosts = match world.config.partition {
+        Partition::Serve => hosts.to_vec(),
+        Partition::Majority => largest_quorum(world, &cluster, hosts),
+    };
+    let mut members = world.members(|host| hosts.contains(&host));
     members.values_mut().for_each(|member| (member.eligible, member.no_delivery) = (true, false));
     // While a host runs release 0.1, drained hosts and hosts with zero weight serve no clients.
     if !(0..world.hosts.len())
@@ -147,13 +176,24 @@ fn unserved(world: &World) -> Vec<u32> {
     {
         members.values_mut().for_each(|member| member.set_last_resort());
     }
-    let servable = cluster
-        .services
-        .iter()
-        .zip(0..)
-        .filter(|(service, _)| has_quorum && service.table(&cluster, &members).owner(0).is_some());
-    servable
-        .flat_map(|(_, i)| i * slices..(i + 1) * slices)
-        .filter(|slice| !served.contains(*slice))
-        .collect()
+    let has_owner = |service: &Service| service.table(&cluster, &members).owner(0).is_some();
+    cluster.services.iter().zip(0..).filter(|(service, _)| has_owner(service)).map(|(_, i)| i).collect()
+}
+
+/// Returns the largest quorum among these hosts whose links to each other all work, or no hosts if there is none.
+fn largest_quorum(world: &World, cluster: &Cluster, hosts: &[usize]) -> Vec<usize> {
+    let is_quorum = |group: &Vec<usize>| {
+        Partition::Majority.allows_serving(cluster, |host| index(host).is_some_and(|it| group.contains(&it)))
+    };
+    let has_link = |a: usize, b: usize| world.network.impairments(a, b).is_empty();
+    // Grow a group from each host. This is exact for the cuts that persistent runs use.
+    let group_of = |first: &usize| {
+        hosts.iter().filter(|host| *host != first).fold(vec![*first], |mut group, host| {
+            if group.iter().all(|member| has_link(*member, *host) && has_link(*host, *member)) {
+                group.push(*host);
+            }
+            group
+        })
+    };
+    hosts.iter().map(group_of).filter(is_quorum).max_by_key(Vec::len).unwrap_or_default()
 }

@@ -34,6 +34,9 @@ pub enum Fault {
     Pause { host: usize, ms: u64, kernel_continues: bool },
     /// All packets from some hosts to others are lost.
     Cut { from: HostSet, to: HostSet, ms: u64 },
+    /// The link between two switches loses frames on their way to the `far` hosts, and optionally all that they send. The router
+    /// and the other hosts are on the near switch.
+    Uplink { far: HostSet, inbound_loss: u64, blocks_outbound: bool, ms: u64 },
     /// From now on, the network loses and duplicates packets, and delays one in ten by up to `slow_ms`.
     DegradedNetwork { loss: u64, duplicates: u64, slow_ms: u64 },
     /// From now on, a kernel takes up to `slow_ms` to apply a change and rejects some changes.
@@ -118,6 +121,7 @@ impl Fault {
                 // up and can hear it. It then serves all slices, so they must not.
                 if from | to == all { one(from) } else { 0 }
             }
+            Fault::Uplink { far, .. } => one(far),
             Fault::Replay { of, .. } => 1 << of,
             Fault::Kill { host }
             | Fault::PowerCut { host }
@@ -152,6 +156,7 @@ impl Fault {
         matches!(
             self,
             Fault::Cut { .. }
+                | Fault::Uplink { .. }
                 | Fault::Unplug { gossip_too: true, .. }
                 | Fault::CannotReceive { .. }
                 | Fault::CannotSend { .. }
@@ -183,6 +188,7 @@ impl Fault {
             Fault::Unhealthy { ms, .. }
             | Fault::Pause { ms, .. }
             | Fault::Cut { ms, .. }
+            | Fault::Uplink { ms, .. }
             | Fault::KernelStuck { ms, .. }
             | Fault::Unplug { ms, .. }
             | Fault::CannotReceive { ms, .. }

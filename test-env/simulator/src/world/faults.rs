@@ -80,6 +80,18 @@ impl World {
         let none = Impairment::default();
         match *fault {
             Fault::Cut { from, to, .. } => self.link(from, to, Impairment { loss: 1000, ..none }, begins),
+            Fault::Uplink { far, inbound_loss, blocks_outbound, .. } => {
+                for (_, h) in self.hosts.iter_mut().enumerate().filter(|(host, _)| far & (1 << host) != 0) {
+                    (h.uplink_loss, h.uplink_blocks) =
+                        if begins { (inbound_loss, blocks_outbound) } else { (0, false) };
+                }
+                if inbound_loss > 0 {
+                    self.link(!far, far, Impairment { loss: inbound_loss, ..none }, begins);
+                }
+                if blocks_outbound {
+                    self.link(far, !far, Impairment { loss: 1000, ..none }, begins);
+                }
+            }
             Fault::Link { from, to, loss, late_ms, .. } => {
                 self.link(from, to, Impairment { loss, late_ms, ..none }, begins)
             }
@@ -220,7 +232,7 @@ impl World {
         let busy = !h.kernel.queue.is_empty();
         (h.cannot_receive, h.cannot_send, h.no_delivery, h.off_segment, h.plugs) = (0, 0, 0, 0, 0);
         (h.no_ipv6_delivery, h.probes_lost, h.replies_lost_since) = (0, 0, None);
-        h.port = Default::default();
+        (h.port, h.uplink_loss, h.uplink_blocks) = Default::default();
         h.unplugged = false;
         h.health_failures.fill(0);
         if h.paused_until > self.now {

@@ -10,7 +10,7 @@ use onemac_decisions::agent::{Agent, Output};
 use onemac_decisions::configs::{Configs, SavedState};
 use onemac_decisions::frames::Frames;
 
-use super::{Event, World};
+use super::{Event, Host, World};
 use crate::config::RunKind;
 use crate::files::{self, SECRET};
 use crate::network::{Content, Datagram};
@@ -70,8 +70,10 @@ impl World {
             (self.config.services.len() as u32 - 1) * self.config.slices + host as u32 % self.config.slices;
         let accepts = |other: usize| other != host && self.accepted_slices(other).contains(slice);
         let may_not_hear = self.config.kind == RunKind::Admin || self.hosts.iter().any(|h| h.uses_old_secret);
-        let is_answered =
-            joins && (self.foreign_owners > 0 || may_not_hear && (0..self.hosts.len()).any(accepts));
+        let is_answered = joins
+            && (self.foreign_owners > 0
+                || may_not_hear && (0..self.hosts.len()).any(accepts)
+                || self.hears_unsolicited_reply(host));
         let h = &mut self.hosts[host];
         let now = h.clock.read(self.now);
         if !h.is_running(self.now) {
@@ -83,5 +85,27 @@ impl World {
         if let Some(input) = h.vip_holder.poll(now, joins) {
             self.feed(host, input);
         }
+    }
+
+    /// Returns whether a serving host's unsolicited ARP reply reaches a host, which keeps that host from starting to serve.
+    ///
+    /// Safety must not depend on these replies, so they are simulated only in half of the runs with persistent faults, where they
+    /// might prolong an outage.
+    fn hears_unsolicited_reply(&mut self, to: usize) -> bool {
+        let receiver = &self.hosts[to];
+        let can_receive = receiver.cannot_receive + receiver.off_segment == 0 && !receiver.unplugged;
+        let is_simulated = self.config.kind == RunKind::Persistent && self.config.seed.is_multiple_of(2);
+        let arrives = |(from, sender): (usize, &Host)| {
+            sender.is_running(self.now)
+                && sender.node.as_ref().is_some_and(|agent| agent.state().is_serving())
+                && sender.can_send_frames()
+                && self
+                    .network
+                    .impairments(from, to)
+                    .iter()
+                    .chain([&sender.port.1, &receiver.port.0])
+                    .all(|it| !self.rng.chance(it.loss))
+        };
+        is_simulated && can_receive && self.hosts.iter().enumerate().any(arrives)
     }
 }

@@ -67,6 +67,10 @@ pub struct Host {
     pub cannot_receive: u32,
     /// Number of active faults that prevent the host's datagrams and frames from being delivered.
     pub cannot_send: u32,
+    /// Fraction of the router's frames that are lost on their way to the host's switch, in thousandths.
+    pub uplink_loss: u64,
+    /// Whether the host's frames are lost on their way to the router's switch.
+    pub(super) uplink_blocks: bool,
     /// Number of active faults that prevent client frames from reaching the host.
     pub no_delivery: u32,
     /// Number of active faults that prevent other hosts' messages from reaching the service interface, while they still
@@ -158,7 +162,17 @@ impl Host {
 
     /// Returns whether client packets reach the host.
     pub fn receives_client_traffic(&self) -> bool {
+        self.receives_vip_frames() && self.uplink_loss < 1000
+    }
+
+    /// Returns whether frames for the cluster MAC that get as far as the host's switch reach the host.
+    pub(super) fn receives_vip_frames(&self) -> bool {
         self.cannot_receive == 0 && self.no_delivery == 0 && !self.unplugged
+    }
+
+    /// Returns whether the host's frames get as far as its switch.
+    pub(super) fn can_send_frames(&self) -> bool {
+        self.cannot_send == 0 && self.replies_lost_since.is_none() && !self.unplugged
     }
 
     /// Returns whether some clients cannot reach the host or do not receive its replies.
@@ -166,6 +180,8 @@ impl Host {
         !self.receives_client_traffic()
             || self.no_ipv6_delivery > 0
             || self.cannot_send > 0
+            || self.uplink_loss > 0
+            || self.uplink_blocks
             || self.replies_lost_since.is_some()
     }
 

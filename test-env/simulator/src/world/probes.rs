@@ -94,15 +94,13 @@ impl World {
     /// Delivers a probe to every other host that client traffic of its IP version reaches.
     fn flood(&mut self, from: usize, probe: &Rc<Probe>) {
         let sender = &self.hosts[from];
-        if sender.cannot_send + sender.probes_lost > 0
-            || sender.unplugged
-            || sender.replies_lost_since.is_some()
-        {
+        if !sender.can_send_frames() || sender.probes_lost > 0 {
             return;
         }
         for (to, receiver) in self.hosts.iter_mut().enumerate() {
             let arrives = to != from
-                && receiver.receives_client_traffic()
+                && receiver.receives_vip_frames()
+                && !self.network.is_cut(from, to)
                 && !(probe.v6 && receiver.no_ipv6_delivery > 0);
             if let Some(probes) =
                 receiver.probes.as_mut().filter(|it| arrives && it.socket.len() < SOCKET_CAPACITY)

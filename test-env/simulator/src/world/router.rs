@@ -40,7 +40,12 @@ impl World {
 
     /// Returns whether a host knows a running machine outside the cluster.
     pub fn can_probe(&self, host: &Host) -> bool {
-        self.router.down == 0 && (self.config.router != Router::None || host.knows_neighbour)
+        self.router.down == 0 && self.has_probe_target(host)
+    }
+
+    /// Returns whether a host knows a machine outside the cluster, running or not.
+    pub fn has_probe_target(&self, host: &Host) -> bool {
+        self.config.router != Router::None || host.knows_neighbour
     }
 
     /// Delivers a client frame to every reachable host, or in relay mode to the hosts in the neighbour cache.
@@ -59,7 +64,7 @@ impl World {
             (0..self.hosts.len()).filter(|host| recipients.as_ref().is_none_or(|it| it.contains(host)))
         {
             let h = &mut self.hosts[host];
-            if !h.receives_client_traffic() || self.rng.chance(h.port.0.loss) {
+            if !h.receives_client_traffic() || self.rng.chance(h.port.0.loss.max(h.uplink_loss)) {
                 continue;
             }
             h.knows_neighbour |= is_probed;
@@ -101,8 +106,7 @@ impl World {
             self.counts.router_probes += 1;
             let h = &self.hosts[host];
             let ((into, out), agent) = (h.port, h.agent);
-            let is_connected =
-                h.cannot_send == 0 && h.replies_lost_since.is_none() && h.off_segment == 0 && !h.unplugged;
+            let is_connected = h.can_send_frames() && !h.uplink_blocks && h.off_segment == 0;
             let frame = Content::Frame(Rc::from([0; 64]));
             let there = out.delivery_time(&mut self.rng, self.now, &frame).filter(|_| is_connected);
             let replied = there.filter(|at| self.router_replies(*at));
@@ -124,7 +128,10 @@ impl World {
     /// Delivers a probe reply. A paused agent finds it in its socket before it counts any probe as lost.
     pub(super) fn reply(&mut self, host: usize, agent: u64) {
         let h = &mut self.hosts[host];
-        let is_received = h.agent == agent && h.cannot_receive == 0 && h.off_segment == 0 && !h.unplugged;
+        let is_received = h.agent == agent
+            && h.cannot_receive + h.off_segment == 0
+            && !h.unplugged
+            && (h.uplink_loss == 0 || !self.rng.chance(h.uplink_loss));
         if let Some(agent) = h.node.as_mut().filter(|_| is_received) {
             agent.reachability.handle_reply(h.clock.read(self.now), ADDRESS.into(), MAC);
             self.notify_frame(host);

@@ -4,7 +4,7 @@ use onemac_core::node::Partition;
 use onemac_sim::config::Config;
 use onemac_sim::fault::plan;
 use onemac_sim::run::run;
-use onemac_sim::summary::{Series, run_all};
+use onemac_sim::summary::{Runs, Series, run_all};
 use onemac_sim::world::Severity;
 
 fn series(seeds: u64) -> Series {
@@ -14,7 +14,7 @@ fn series(seeds: u64) -> Series {
         seeds,
         hosts: None,
         partition: None,
-        admin: false,
+        runs: Runs::Mixed,
         mutation: None,
         threads,
         max_violations: 1,
@@ -25,20 +25,21 @@ fn series(seeds: u64) -> Series {
 #[ignore = "slow; test-env/test runs it"]
 fn invariants_hold_in_two_thousand_runs() {
     let summary = run_all(&Series { max_violations: 20, ..series(2000) }, |_| {});
-    // Three runs show a limit that docs/safety.md lists: behind a router that rate-limits ARP, a host cannot tell
+    // Two runs show a limit that docs/safety.md lists: behind a router that rate-limits ARP, a host cannot tell
     // reliably whether a fault is its own. No other run may violate anything.
     let mut found: Vec<_> =
         summary.violations.iter().map(|(seed, violation)| (*seed, violation.severity)).collect();
     found.sort_by_key(|(seed, _)| *seed);
-    let known = [(816, Severity::TimeBound), (1287, Severity::TimeBound), (1454, Severity::Disruption)];
+    let known = [(816, Severity::TimeBound), (1454, Severity::Disruption)];
     assert_eq!(found, known, "{:?}", summary.violations);
     assert_eq!(summary.runs, 2000);
     // Verify the fault coverage: there must be many faults of every kind, and partitions with an owner on each side.
     let counts = summary.counts;
-    // Lost replies are only planned behind an ordinary router.
-    let is_frequent = |(kind, count): (&String, &u64)| *count > if kind == "RepliesLost" { 15 } else { 30 };
+    // Lost replies are only planned behind an ordinary router, and uplink faults only in persistent runs.
+    let is_rare = |kind: &str| ["RepliesLost", "Uplink"].contains(&kind);
+    let is_frequent = |(kind, count): (&String, &u64)| *count > if is_rare(kind) { 15 } else { 30 };
     assert!(counts.faults.values().sum::<u64>() > 20_000 && summary.excused.times > 5, "{counts:?}");
-    assert!(counts.faults.len() == 34 && counts.faults.iter().all(is_frequent), "{counts:?}");
+    assert!(counts.faults.len() == 35 && counts.faults.iter().all(is_frequent), "{counts:?}");
     // There must also be enough runs in which a fault may affect only one host.
     assert!(counts.impact_checked > 350, "{counts:?}");
 }
@@ -48,7 +49,7 @@ fn invariants_hold_in_two_thousand_runs() {
 #[test]
 fn invariants_hold_in_admin_runs() {
     for from in [10_000, 26_000] {
-        let summary = run_all(&Series { from, admin: true, ..series(250) }, |_| {});
+        let summary = run_all(&Series { from, runs: Runs::Admin, ..series(250) }, |_| {});
         assert_eq!((summary.violations, summary.runs), (vec![], 250));
     }
 }

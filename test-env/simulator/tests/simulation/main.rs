@@ -10,4 +10,5 @@ mod pairs;
 mod phases;
 mod scenarios;
 mod successors;
+mod uplink;
 mod versions;

@@ -7,7 +7,7 @@ use onemac_sim::fault::{Fault, Incarnation, PlannedFault, plan};
 use onemac_sim::run::run;
 use onemac_sim::scenarios::{at, config, two_sides, violations};
 use onemac_sim::shorten::shorten;
-use onemac_sim::summary::{Series, run_all};
+use onemac_sim::summary::{Runs, Series, run_all};
 
 const SEEDS: u64 = 2000;
 
@@ -70,7 +70,7 @@ fn is_detected(rule: &str, mutation: Mutation) -> bool {
         seeds: SEEDS,
         hosts: None,
         partition: None,
-        admin: false,
+        runs: Runs::Mixed,
         mutation,
         threads,
         max_violations: 1,

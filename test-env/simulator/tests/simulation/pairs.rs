@@ -43,6 +43,18 @@ fn failover_takes_one_expiry_behind_any_router() {
 }
 
 #[test]
+fn host_that_stops_receiving_again_soon_after_a_repair_yields() {
+    for gap_ms in (1000..6000).step_by(100) {
+        let mut world = converged_cluster(&Config { seed: gap_ms, ..config(2, Partition::Serve) });
+        world.inject_fault(Fault::CannotReceive { host: 0, ms: 5000 });
+        advance(&mut world, 5000 + gap_ms);
+        world.inject_fault(Fault::CannotReceive { host: 0, ms: FOREVER });
+        advance(&mut world, 1500);
+        assert_eq!(owned(&world), [0, 16], "{gap_ms} ms after the repair");
+    }
+}
+
+#[test]
 fn host_that_receives_few_frames_stays_out_of_service() {
     for seed in 0..70 {
         let mut world = converged_cluster(&Config { seed, ..config(2, Partition::Serve) });
@@ -103,6 +115,20 @@ fn host_that_loses_most_outgoing_frames_hands_over_behind_any_router() {
     }
 }
 
+/// The router has never replied to ns0, whose heartbeats reach ns1 only as datagrams.
+#[test]
+fn host_that_cannot_send_frames_since_it_booted_hands_over() {
+    for config in pairs(&[Router::Plain]) {
+        let mut world = converged_cluster(&Config { own_network: true, ..config });
+        world.inject_fault(Fault::PowerCut { host: 0 });
+        advance(&mut world, 2000);
+        world.inject_fault(Fault::RepliesLost { host: 0, ms: FOREVER });
+        boot(&mut world, 0);
+        advance(&mut world, 10_000);
+        assert_eq!(owned(&world), [0, 16], "{:?}", world.config);
+    }
+}
+
 #[test]
 fn host_that_loses_only_ipv6_hands_over() {
     for config in pairs(&ROUTERS) {
@@ -119,6 +145,21 @@ fn survivor_serves_when_peer_and_only_neighbour_fail_together() {
         world.inject_fault(Fault::RouterDown { ms: FOREVER });
         world.inject_fault(Fault::PowerCut { host: 0 });
         assert_owned_within(&mut world, 3000, [0, 16]);
+    }
+}
+
+/// The peer is not a quorum, so waiting for it would never end.
+#[test]
+fn first_host_does_not_yield_to_a_peer_that_cannot_serve_without_it() {
+    for config in pairs(&[Router::None]) {
+        let mut world = converged_cluster(&Config { partition: Partition::Majority, ..config });
+        let incarnation = node(&world, 0).incarnation();
+        world.inject_fault(Fault::RouterDown { ms: FOREVER });
+        world.inject_fault(cut(&[0], &[1], FOREVER));
+        world.inject_fault(Fault::PowerCut { host: 1 });
+        boot(&mut world, 1);
+        assert_owned_within(&mut world, 3000, [16, 0]);
+        assert_eq!(node(&world, 0).incarnation(), incarnation);
     }
 }
 

@@ -9,8 +9,10 @@ use onemac_sim::config::Config;
 use onemac_sim::convergence::is_converged;
 use onemac_sim::fault::{AdminCommand, Fault, Incarnation, PlannedFault};
 use onemac_sim::network::Impairment;
-use onemac_sim::run::run;
-use onemac_sim::scenarios::{at, bits, config, cut, no_datagrams, violations};
+use onemac_sim::run::{run, run_to_end};
+use onemac_sim::scenarios::{
+    advance, at, bits, config, converged_cluster, cut, no_datagrams, owned, violations,
+};
 use onemac_sim::world::{Severity, World};
 
 /// Host ns1 is listening with a different configuration and is cut off. Host ns2, which was joining when ns1 last heard
@@ -327,5 +329,29 @@ fn lossy_host_does_not_keep_healthy_hosts_held_down() {
     for seed in [273_052_162, 300_039_937] {
         let config = Config::from_seed(seed, None, None);
         assert_eq!(run(&config, &onemac_sim::fault::plan(&config), false).violation, None, "seed {seed}");
+    }
+}
+
+/// The last host still receives client traffic, so it does not report that it is isolated.
+#[test]
+fn quorum_takes_over_from_a_host_that_hears_no_peer() {
+    for hosts in [2, 3, 4] {
+        let mut world = converged_cluster(&config(hosts, Partition::Majority));
+        let others: Vec<usize> = (0..hosts - 1).collect();
+        world.inject_fault(cut(&others, &[hosts - 1], 60_000));
+        advance(&mut world, 3000);
+        assert_eq!(owned(&world)[..hosts - 1].iter().sum::<u32>(), 16, "{hosts} hosts");
+    }
+}
+
+/// ns0 and ns3 are a quorum. Their self-checks can fail behind the rate-limited router, while they still hear ns2.
+#[test]
+fn quorum_does_not_wait_for_a_joining_host_that_hears_no_peer() {
+    let config = Config::persistent_from_seed(306_003_655, None, None);
+    let plan = [at(947, Fault::PowerCut { host: 1 }), at(947, cut(&[0, 1, 3], &[2], 3_600_000))];
+    let severity =
+        |seed| run_to_end(&Config { seed, ..config.clone() }, &plan, false).violation.map(|it| it.severity);
+    for seed in config.seed..config.seed + 20 {
+        assert!(severity(seed).is_none_or(|it| it > Severity::PermanentOutage), "seed {seed}");
     }
 }

@@ -162,3 +162,25 @@ fn host_that_loses_most_of_what_it_sends_gives_up_its_slices() -> Result<()> {
     drop_at_switch(&lab, "iifname h2 numgen random mod 100 < 70")?;
     wait_served_by(&lab, &[1, 3, 4], &Prober::new(lab.clients(), 20, 20))
 }
+
+/// Heartbeats still pass over the gossip network, and the router has never replied to h1.
+#[test]
+#[ignore = "needs root"]
+fn host_that_cannot_send_since_it_started_gives_up_its_slices() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(2).lease("3s").with_gossip_network())?;
+    drop_at_switch(&lab, "iifname h1")?;
+    lab.start_nameservers()?;
+    lab.start_agents()?;
+    wait_served_by(&lab, &[2], &Prober::new(lab.clients(), 20, 0))
+}
+
+/// h2 still receives client traffic, so it does not report that it is isolated.
+#[test]
+#[ignore = "needs root"]
+fn quorum_takes_over_from_a_host_that_receives_no_heartbeats() -> Result<()> {
+    let mut plan = Plan::hosts(2).lease("3s");
+    plan.config.more = "partition: majority\n".into();
+    let lab = Lab::start(&plan)?;
+    drop_at_switch(&lab, "iifname h1 oifname h2")?;
+    wait_served_by(&lab, &[1], &Prober::new(lab.clients(), 20, 0))
+}
