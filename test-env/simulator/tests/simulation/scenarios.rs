@@ -334,11 +334,13 @@ fn lossy_host_does_not_keep_healthy_hosts_held_down() {
 
 /// The last host still receives client traffic, so it does not report that it is isolated.
 #[test]
-fn quorum_takes_over_from_a_host_that_hears_no_peer() {
+fn quorum_takes_over_from_a_rebooted_host_that_hears_no_peer() {
     for hosts in [2, 3, 4] {
         let mut world = converged_cluster(&config(hosts, Partition::Majority));
         let others: Vec<usize> = (0..hosts - 1).collect();
+        world.inject_fault(Fault::PowerCut { host: hosts - 1 });
         world.inject_fault(cut(&others, &[hosts - 1], 60_000));
+        world.inject_fault(Fault::Start { host: hosts - 1, incarnation: Incarnation::Later });
         advance(&mut world, 3000);
         assert_eq!(owned(&world)[..hosts - 1].iter().sum::<u32>(), 16, "{hosts} hosts");
     }

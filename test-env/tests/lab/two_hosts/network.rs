@@ -174,13 +174,17 @@ fn host_that_cannot_send_since_it_started_gives_up_its_slices() -> Result<()> {
     wait_served_by(&lab, &[2], &Prober::new(lab.clients(), 20, 0))
 }
 
-/// h2 still receives client traffic, so it does not report that it is isolated.
+/// h1 alone is a quorum. It hears h2, which receives the router's frames and so does not report that it is isolated.
 #[test]
 #[ignore = "needs root"]
-fn quorum_takes_over_from_a_host_that_receives_no_heartbeats() -> Result<()> {
+fn quorum_serves_without_a_joining_host_that_receives_no_heartbeats() -> Result<()> {
     let mut plan = Plan::hosts(2).lease("3s");
     plan.config.more = "partition: majority\n".into();
     let lab = Lab::start(&plan)?;
+    let clients = Prober::new(lab.clients(), 20, 0);
+    let _traffic = clients.watch(Duration::from_millis(100))?;
+    lab.host(2).kill_agent();
     drop_at_switch(&lab, "iifname h1 oifname h2")?;
-    wait_served_by(&lab, &[1], &Prober::new(lab.clients(), 20, 0))
+    lab.host(2).start_agent()?;
+    wait_served_by(&lab, &[1], &clients)
 }
