@@ -34,7 +34,7 @@ const LEASE_EXPIRED: [&str; 2] = ["the lease expired because", "so the kernel st
 const STALL: [&str; 2] = ["the agent was stalled for ", "this process did not run for "];
 const NO_TRAFFIC: [&str; 2] =
     ["VIP traffic reaches other hosts but not this one", "clients do not reach this host, though"];
-const NO_REPLIES: [&str; 2] = ["too few cluster hosts respond", "that were asked answer this host any more"];
+const NO_REPLIES: [&str; 2] = ["have both stopped responding", "that were asked answer this host any more"];
 
 impl ProblemCounts {
     /// Counts the problem that this log line reports, if any.
