@@ -50,7 +50,7 @@ impl Node {
             self.quorum.majority_heard = now;
         }
         // All times before the notice period are equivalent.
-        self.quorum.majority_heard = self.quorum.majority_heard.max(now - self.notice_period());
+        self.quorum.majority_heard = self.quorum.majority_heard.max(now - self.own_notice_period());
     }
 
     /// Whether this host may soon take over without a majority.
@@ -116,7 +116,7 @@ impl Node {
 
     /// Returns when this host may take over without a majority.
     pub(super) fn may_decide_alone_at(&self) -> Time {
-        self.quorum.majority_heard + self.notice_period()
+        self.quorum.majority_heard + self.own_notice_period()
     }
 
     /// Returns the earliest time at which a peer that reports having no majority may take over, or `None` if it does
@@ -141,6 +141,14 @@ impl Node {
     fn notice_period(&self) -> Duration {
         self.timing.expiry() + self.timing.heartbeat * 2
     }
+
+    /// Returns how long this host actually gives notice, which is longer than peers may rely on, because release 0.2.0 does not.
+    ///
+    /// Our earlier reports may take up to one expiry period to arrive. A peer that receives only those must then have heard
+    /// nothing for the silence threshold by the time we take over.
+    fn own_notice_period(&self) -> Duration {
+        self.notice_period().max(self.timing.expiry() + self.timing.silence_timeout())
+    }
 }
 
 #[cfg(test)]
@@ -157,8 +165,8 @@ mod tests {
         let cases: [(&[&str], u64, bool, bool); 4] = [
             (&["a", "c"], 0, false, true),
             (&["a"], 100, true, false),
-            (&["a"], 1069, true, false),
-            (&["a"], 1070, true, true),
+            (&["a"], 1269, true, false),
+            (&["a"], 1270, true, true),
         ];
         for (living, heard_ago, says_so, may_decide) in cases {
             let mut node = host(&["a", "c", "d"]);
@@ -203,7 +211,7 @@ mod tests {
             StartParams { host, cluster, timing, checkpoint, lease_until, ..StartParams::default() },
             NOW,
         );
-        assert_eq!((node.incarnation(), node.may_decide_alone_at()), (7, NOW + node.notice_period()));
+        assert_eq!((node.incarnation(), node.may_decide_alone_at()), (7, NOW + node.own_notice_period()));
     }
 
     /// `a` acknowledges late and does not know our latest view.

@@ -357,3 +357,18 @@ fn quorum_does_not_wait_for_a_joining_host_that_hears_no_peer() {
         assert!(severity(seed).is_none_or(|it| it > Severity::PermanentOutage), "seed {seed}");
     }
 }
+
+/// The old agent's reports keep arriving until shortly before the new one may take over, and the new one's are lost.
+#[test]
+fn late_reports_from_before_a_notice_cause_no_duplicate_ownership() {
+    let link = |from, to| at(2929, Fault::Link { from, to, loss: 500, late_ms: 3000, ms: 11_780 });
+    let out = Impairment { late_ms: 2419, ..Impairment::default() };
+    let plan = [
+        at(1332, Fault::RouterDown { ms: 2502 }),
+        at(1638, Fault::Port { host: 1, into: Impairment::default(), out, ms: 8949 }),
+        link(16, 47),
+        link(47, 16),
+        at(3836, Fault::Restart { host: 4 }),
+    ];
+    assert_eq!(violations(60, None, &plan, &Config::from_seed(323_071_841, None, None)), []);
+}
