@@ -175,7 +175,10 @@ impl Reachability {
             Traffic::Local(mac) | Traffic::Arp(mac) => self.targets.values().any(|it| it.mac == Some(mac)),
             Traffic::PeerArp => false,
         };
-        check.observe(traffic, is_from_target);
+        // The frame shows no loss while only the latest probe is unanswered. The machine may yet fail before the burst ends.
+        let is_replying =
+            !check.has_failed() && self.burst.as_ref().is_some_and(|burst| burst.replies + 1 >= burst.sent);
+        check.observe(traffic, is_from_target && !is_replying);
     }
 
     /// Whether a self-check is in progress. If so, it must be polled after every step of the agent.
@@ -221,7 +224,7 @@ impl Reachability {
         self.expire(now);
         self.finish_burst(now);
         if self.burst.is_none() {
-            self.start_burst(now);
+            self.start_burst(now, peers.is_some_and(|peers| peers.is_serving));
         }
         let probes = match self.burst {
             Some(_) => self.continue_burst(now).into_iter().collect(),
@@ -322,6 +325,10 @@ impl Reachability {
             self.self_check.take_if(|check| check.suspend(now, &self.timing) && !is_pending);
             return;
         };
+        if !peers.is_serving {
+            // Restore the reserve for a serving host's self-check, because the fault may recur as soon as this host is back.
+            self.full_at = self.full_at.min(now + TOKEN * (BUCKET - BURST));
+        }
         // A local fault makes the peers and the targets go silent at the same moment.
         let onset = peers.last_heard.unwrap_or(now);
         let neighbour = self.current_neighbour();
@@ -330,10 +337,12 @@ impl Reachability {
             // A peer's calibration may have used up the router's replies before ours could find the limit.
             let may_be_limited = is_router && peers.reports_rate_limit && !target.has_passed_calibration();
             let was_dependable = target.was_dependable_at(onset, is_router) && !may_be_limited;
-            let rank = (was_dependable, is_router || Some(*address) == neighbour, target.last_reply);
+            let was_replying = target.was_replying_at(onset) && !may_be_limited;
+            let rank =
+                (was_dependable, was_replying, is_router || Some(*address) == neighbour, target.last_reply);
             let (should_reply, answers_bursts) =
                 (target.should_reply(is_router), target.has_passed_calibration());
-            (rank, Witness { address: *address, was_dependable, should_reply, answers_bursts })
+            (rank, Witness { address: *address, was_dependable, was_replying, should_reply, answers_bursts })
         });
         let best = witnesses.max_by_key(|(rank, _)| *rank).map(|(_, witness)| witness);
         self.self_check.get_or_insert_default().update(now, peers, best, &self.timing);
@@ -360,10 +369,15 @@ impl Reachability {
         for_check.map(|address| (address, true)).or_else(|| changed().map(|(address, _)| (*address, false)))
     }
 
-    fn start_burst(&mut self, now: Time) {
+    fn start_burst(&mut self, now: Time, is_serving: bool) {
         let Some((target, for_self_check)) = self.wanted_burst(now) else { return };
-        // Other bursts leave enough tokens for two self-checks, which cannot wait.
-        let reserve = if for_self_check { 0 } else { 2 * BURST };
+        // The self-check of a serving host cannot wait, or the host would take over from healthy peers. Other bursts leave tokens
+        // for it, and for the self-check that lets the host return.
+        let reserve = match (for_self_check, is_serving) {
+            (true, true) => 0,
+            (true, false) => BURST,
+            (false, _) => 2 * BURST,
+        };
         if self.full_at.since(now) <= TOKEN * (BUCKET - BURST - reserve) {
             self.targets.entry(target).or_default().deadline = None;
             self.burst = Some(Burst { target, for_self_check, sent: 0, replies: 0, next: now });
@@ -378,11 +392,15 @@ impl Reachability {
         let Some(burst) = self.burst.take_if(is_over) else { return };
         let has_passed = burst.replies >= PASS;
         if let Some(check) = self.self_check.as_mut().filter(|_| burst.for_self_check) {
-            check.record_burst_result(has_passed);
+            check.record_burst(burst.replies);
         }
         // With a short lease, a router may be too slow for the self-check without actually losing any probes.
         let was_patient = self.length(&burst) >= BURST_LENGTH / 2;
-        let probes = if has_passed { burst.replies.min(burst.sent) } else { BURST * u32::from(was_patient) };
+        let probes = match was_patient {
+            true => burst.sent,
+            false if has_passed => burst.replies.min(burst.sent),
+            false => 0,
+        };
         let (target, replies) = (self.targets.entry(burst.target).or_default(), burst.replies.min(probes));
         self.replies.record_burst(now, burst.sent, burst.replies, !target.has_passed_calibration());
         if probes > 0 {

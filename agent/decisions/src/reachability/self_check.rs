@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use onemac_core::time::{Time, Timing};
 
+use super::PASS;
+
 /// Time for which a host that loses most incoming frames assumes that a silent peer is still running.
 pub const LOSSY_PEER_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -43,6 +45,8 @@ pub(super) struct Witness {
     pub address: IpAddr,
     /// Whether it was replying to nearly every probe when the peers were last heard.
     pub was_dependable: bool,
+    /// Whether it had replied to its latest probe at that time, whatever happened to earlier ones.
+    pub was_replying: bool,
     /// Whether there is other evidence that it replies to a host with a working link.
     pub should_reply: bool,
     /// Whether it is known to have no rate limit.
@@ -82,8 +86,10 @@ impl SelfCheck {
         }
         let has_news = peers.recent > self.peers.recent && !self.has_failed() && !self.is_lossy;
         if has_news || self.witness.is_none() && best.is_some() {
-            let witness =
-                best.map(|it| Witness { was_dependable: it.was_dependable && peers.recent > 0, ..it });
+            let witness = best.map(|it| match peers.recent {
+                0 => Witness { was_dependable: false, was_replying: false, ..it },
+                _ => it,
+            });
             *self = SelfCheck { since: now, witness, wants_burst: best.is_some(), ..SelfCheck::default() };
         } else if let Some((before, heard)) = self.peers.last_heard.zip(peers.last_heard) {
             self.is_lossy |= self.passed == Some(false) && heard.since(before) > timing.silence_timeout();
@@ -129,7 +135,7 @@ impl SelfCheck {
         }
     }
 
-    /// Records a received frame, and whether it came from or through a probed machine.
+    /// Records a received frame, and whether it came from or through a probed machine whose replies are missing.
     pub fn observe(&mut self, traffic: Traffic, is_from_target: bool) {
         match traffic {
             Traffic::Routed | Traffic::Local(_) => (self.has_clients, self.receives_ip) = (true, true),
@@ -147,8 +153,16 @@ impl SelfCheck {
         self.witness.filter(|_| self.wants_burst).map(|witness| witness.address)
     }
 
-    /// Records the result of a burst.
-    pub fn record_burst_result(&mut self, passed: bool) {
+    /// Records the number of replies to a burst.
+    pub fn record_burst(&mut self, replies: u32) {
+        // Earlier faults of this host's own link make a machine look lossy. Loss does not explain complete silence, though.
+        if let Some(witness) = &mut self.witness {
+            witness.was_dependable |= std::mem::take(&mut witness.was_replying) && replies == 0;
+        }
+        self.record_burst_result(replies >= PASS);
+    }
+
+    fn record_burst_result(&mut self, passed: bool) {
         (self.passed, self.wants_burst) = (Some(passed), false);
         self.is_lossy &= !passed;
     }

@@ -40,6 +40,8 @@ pub(super) struct Target {
     losses: u32,
     failing_since: Option<Time>,
     is_lossy: bool,
+    /// When the current run of lost probes began.
+    silent_since: Option<Time>,
     /// When it last stopped being dependable.
     undependable_since: Option<Time>,
     regular_replies: u32,
@@ -75,6 +77,8 @@ impl Target {
             self.calibrations = if has_passed { self.calibrations - 1 } else { 0 };
             self.rate_limited_since = self.rate_limited_since.or(Some(now)).filter(|_| !has_passed);
         }
+        // A single missing reply may still be on its way. It counts only if heartbeats are being lost too.
+        let probes = if has_passed && !self.has_lost_heartbeats(now) { replies } else { probes };
         if has_passed || self.should_answer_bursts(now) {
             (0..probes).for_each(|probe| self.record(now, probe < replies));
         }
@@ -103,6 +107,7 @@ impl Target {
         } else if self.is_dependable() {
             self.undependable_since = Some(now);
         }
+        self.silent_since = self.silent_since.or(Some(now)).filter(|_| !replied);
         self.losses = self.losses << 1 | u32::from(!replied);
         if self.lost_of_last(8) >= FAILING {
             self.failing_since.get_or_insert(now);
@@ -124,6 +129,13 @@ impl Target {
         self.last_reply.map_or(is_router, |reply| time.since(reply) < STALE)
             && self.rate_limited_since.is_none_or(|since| since > time)
             && (self.is_dependable() || self.undependable_since > Some(time - SAME_FAULT))
+    }
+
+    /// Whether it had replied to its latest probe at `time`, and this host or a peer has found no rate limit.
+    pub fn was_replying_at(&self, time: Time) -> bool {
+        self.last_reply.is_some_and(|reply| time.since(reply) < STALE)
+            && self.silent_since.is_none_or(|since| since > time - SAME_FAULT)
+            && (self.has_passed_calibration() || self.replies_to_peer(time))
     }
 
     /// Whether it is known to be running and to reply to bursts. For a router, only results from other hosts count as
@@ -166,7 +178,8 @@ impl Target {
     pub fn wants_burst(&self, now: Time) -> bool {
         let has_changed = match self.failing_since {
             Some(_) => self.lost_of_last(1) == 0,
-            None => self.mac.is_some() && !self.is_lossy && self.lost_of_last(1) == 1,
+            None if self.is_lossy && !self.loses_heartbeats(now) => false,
+            None => self.mac.is_some() && self.lost_of_last(1) == 1,
         };
         self.calibrations > 0 || self.is_suspect || has_changed && self.should_answer_bursts(now)
     }
@@ -193,10 +206,11 @@ impl Target {
     fn loses_most_probes(&self, now: Time) -> bool {
         // A handover over a link that delays frames would duplicate replies. The self-check deals with such a link.
         let is_delayed = self.late_reply.is_some_and(|at| now.since(at) < DETECTION_TIME * 2);
+        // A lossy link passes a few probes in a row now and then, so they only end a single outage.
+        let seems_repaired = self.is_back() || self.lost_of_last(4) == 0 && runs(self.losses) == 1;
         !is_delayed
             && self.failing_since.is_some_and(|since| now.since(since) >= LATE_REPLIES)
-            && self.lost_of_last(4) > 0
-            && (!self.is_back() || self.loses_heartbeats(now))
+            && (!seems_repaired || self.loses_heartbeats(now))
     }
 
     /// Returns the MAC address to send the next probe to.
@@ -215,6 +229,12 @@ impl Target {
     fn replies_to_peer(&self, now: Time) -> bool {
         self.replies_to_peer_since
             .is_some_and(|since| now.since(since) >= DETECTION_TIME || self.loses_heartbeats(now))
+    }
+
+    /// Whether the peers have recently begun to miss this host's heartbeats, and a rate limit cannot explain lost probes.
+    fn has_lost_heartbeats(&self, now: Time) -> bool {
+        self.has_passed_calibration()
+            && self.missed_heartbeats[0].is_some_and(|at| now.since(at) < DETECTION_TIME)
     }
 
     /// Whether the peers have repeatedly missed this host's heartbeats.

@@ -365,6 +365,29 @@ fn missed_heartbeats_trigger_two_bursts_and_no_handover_if_the_router_replies() 
 }
 
 #[test]
+fn lucky_replies_do_not_end_the_cut_off_of_a_lossy_host() {
+    let mut host = Host::healthy();
+    host.run(20_000, |probe| probe % 4 == 0);
+    let lucky = host.probes + 5;
+    for _ in 0..1000 {
+        host.run(10, |probe| probe <= lucky);
+        assert!(host.reachability.is_cut_off(host.now(), false));
+    }
+    host.run(9000, |_| true);
+    assert!(!host.reachability.is_cut_off(host.now(), false));
+}
+
+#[test]
+fn single_loss_in_a_burst_is_followed_up_while_heartbeats_are_missed() {
+    let mut host = Host::healthy();
+    host.run(10_100, |_| true);
+    host.probes = 0;
+    host.reachability.set_peers_miss_frames(host.now(), true);
+    host.run(600, |probe| probe != 2);
+    assert_eq!(host.probes, 2 * BURST);
+}
+
+#[test]
 fn host_that_cannot_receive_leaves_most_of_a_rate_limit_to_others() {
     for (mut host, expected) in [(Host::behind_rate_limit(), 10), (Host::healthy(), 40)] {
         host.reachability.cannot_receive = true;
