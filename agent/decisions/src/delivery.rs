@@ -163,13 +163,22 @@ impl DeliveryMonitor {
             self.history = self.config.new_history(now);
         }
         let hosts = agent.configs.active().hosts.iter().map(|host| host.name.as_str());
-        let alive: Vec<&str> = hosts.filter(|host| agent.is_peer_alive(host)).collect();
+        // A peer outside the view may have no link for days, and investigating its missing probes would slow down client traffic.
+        let has_link =
+            |host| agent.exchange.last_frame_from(host).is_some_and(|at| now.since(at) < self.config.lease);
+        let sends_probes =
+            |host| agent.is_peer_alive(host) || agent.probing_peer(now, host).is_some() && has_link(host);
+        let alive: Vec<&str> = hosts.filter(|host| sends_probes(*host)).collect();
         self.history.set_live_hosts(now, &alive);
     }
 
     /// Records an authenticated probe.
     pub fn record(&mut self, now: Time, node: &Node, probe: &Probe) {
-        self.history.record(now, probe, node.live_report(&probe.host).map(|report| report.stamp.incarnation));
+        self.history.record(
+            now,
+            probe,
+            node.probing_peer(now, &probe.host).map(|report| report.stamp.incarnation),
+        );
     }
 
     /// Returns the probes to send, if a round is due.
@@ -254,7 +263,7 @@ impl DeliveryMonitor {
     fn affected_versions(&self, now: Time, node: &Node) -> PerVersion<bool> {
         let peer =
             self.history.live_hosts().next().filter(|it| node.protocol_version(it) >= PER_VERSION_PROTOCOL);
-        let report = peer.and_then(|peer| node.live_report(peer));
+        let report = peer.and_then(|peer| node.probing_peer(now, peer));
         let [v4, v6] = IpVersion::BOTH.map(|version| {
             let is_missed_by_peer = |it: &Report| it.delivery.missing.values().any(|of| *of.get(version));
             versions(&self.config.vips).contains(&version)

@@ -71,11 +71,14 @@ impl Node {
         self.delivery.health = self.delivery.health.clone().resume_with(rules(self.timing.heartbeat), now);
     }
 
-    /// Updates the delivery state on every heartbeat. A joining host keeps its state, because it may not have heard
-    /// from any peer yet.
+    /// Updates the delivery state on every heartbeat.
+    ///
+    /// A joining host may not have heard from any peer yet, so it does not recover, and missing probes mean nothing. A fault that
+    /// it has traced to itself does count. It would otherwise rejoin and acquire slices that it cannot serve.
     pub(super) fn update_delivery_health(&mut self, now: Time) {
-        let unreached =
-            if self.serves() { self.only_peers_receive_traffic() } else { self.has_delivery_failure() };
+        let is_conclusive = self.serves() || self.delivery.probes.arrival == Arrival::Dropped;
+        let unreached = is_conclusive && self.only_peers_receive_traffic()
+            || !self.serves() && self.has_delivery_failure();
         let sees = !unreached || self.is_rule_disabled(Broken::ServeWithoutDelivery);
         if self.delivery.health.record_check(now, sees).is_some() {
             self.agreement.stale = true;
@@ -112,5 +115,26 @@ impl Node {
 
     fn serving_peers(&self) -> impl Iterator<Item = &Peer> {
         self.membership.peers.values().filter(|p| p.alive && p.report.state.is_serving())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Phase;
+    use super::super::testing::{NOW, host, ms};
+    use super::*;
+    use crate::delivery::PerVersion;
+
+    #[test]
+    fn joining_host_declares_a_failure_only_for_a_local_fault() {
+        for (arrival, fails) in [(Arrival::Dropped, true), (Arrival::Nothing, false)] {
+            let mut node = host(&["a", "c"]);
+            node.phase = Phase::Joining { since: NOW };
+            node.carry_over_delivery_health(NOW);
+            let missing = ["a", "c"].map(|host| (host.into(), PerVersion { v4: true, v6: false }));
+            node.set_delivery(Delivery { missing: missing.into(), arrival });
+            (0..FALL).for_each(|beat| node.update_delivery_health(NOW + ms(100) * beat.into()));
+            assert_eq!(node.has_delivery_failure(), fails, "{arrival:?}");
+        }
     }
 }

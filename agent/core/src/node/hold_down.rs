@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::membership::Peer;
 use super::{Broken, Node, Partition, Phase};
 use crate::health::{Health, Rules};
-use crate::report::HostState;
+use crate::report::{HostState, Report};
 use crate::service::Service;
 use crate::time::{Time, Timing};
 
@@ -140,8 +140,11 @@ impl Node {
     /// Returns whether some serving peer is allowed to run this service, passes its health check and receives VIP
     /// traffic.
     pub fn peer_can_serve(&self, service: &str) -> bool {
-        let Some(service) = self.cluster.service(service) else { return false };
-        self.membership.live_peers().map(|p| &p.report).any(|report| {
+        self.cluster.service(service).is_some_and(|service| self.able_peers(service).next().is_some())
+    }
+
+    fn able_peers(&self, service: &Service) -> impl Iterator<Item = &Report> {
+        self.membership.live_peers().map(|p| &*p.report).filter(|report| {
             report.state.is_serving()
                 && !report.no_delivery
                 && !report.health_failures.contains_key(&service.name)
@@ -150,11 +153,16 @@ impl Node {
     }
 
     /// Ends the hold-down of a host whose network has recovered, if it could serve a service that no peer can.
+    ///
+    /// A peer declares a delivery failure only if another host can take over, so its probe results count as well.
     pub(super) fn end_damping_if_needed(&mut self, now: Time) {
+        let is_worse_off = |peer: &Report| {
+            peer.delivery.suggests_failure(&self.me) && !self.delivery.probes.suggests_failure(&peer.host)
+        };
         let is_needed = |service: &Service| {
             service.may_run_on(&self.cluster, &self.me)
                 && !self.health_failures.contains_key(&service.name)
-                && !self.peer_can_serve(&service.name)
+                && self.able_peers(service).all(is_worse_off)
         };
         let is_damped = self.hold_down.stability.is_held_down(now) || self.delivery.health.is_held_down(now);
         if is_damped && !self.hold_down.is_unreachable() && self.cluster.services.iter().any(is_needed) {

@@ -28,7 +28,8 @@ impl Agent {
         let probes = self.reachability.poll(now, self.unresponsive(now));
         let Agent { reachability, node, configs, .. } = self;
         reachability.record_peer_results(now, |router: IpAddr| {
-            let peers = configs.active().hosts.iter().filter(|host| node.is_peer_alive(&host.name));
+            let peers =
+                configs.active().hosts.iter().filter(|host| node.probing_peer(now, &host.name).is_some());
             let is_limited = |host: &str| {
                 let limited = node.extras_of(host).router_is_rate_limited;
                 if router.is_ipv6() { limited.v6 } else { limited.v4 }

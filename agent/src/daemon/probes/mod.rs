@@ -114,8 +114,8 @@ impl Probes {
         }
         self.monitor.begin_tick(now, agent, path.up);
         self.sockets.open(now, &config.vips, self.monitor.config().port, &context.warnings);
-        if peer_macs(config, agent).any(|mac| !self.from.contains(&MacAddr(mac))) {
-            self.from.extend(peer_macs(config, agent).map(MacAddr));
+        if peer_macs(now, config, agent).any(|mac| !self.from.contains(&MacAddr(mac))) {
+            self.from.extend(peer_macs(now, config, agent).map(MacAddr));
             kernel.netfilter.allow_probes_from(self.from.clone());
         }
         for probe in self.sockets.read(&context.secrets.keys()) {
@@ -129,7 +129,7 @@ impl Probes {
         if let Some(socket) = &self.send_socket
             && let Some(round) = self.monitor.poll_round(now, agent)
         {
-            self.send(socket, &round, context, agent, path);
+            self.send(now, socket, &round, context, agent, path);
         }
         let wanted = self.monitor.wanted_evidence(now, agent);
         let [v4, v6] = IpVersion::BOTH.map(|version| kernel.cannot_serve(version));
@@ -141,14 +141,22 @@ impl Probes {
         self.monitor.assess(now, agent, &evidence)
     }
 
-    fn send(&self, socket: &PacketSocket, round: &Round, context: &Context, node: &Node, path: &PathState) {
+    fn send(
+        &self,
+        now: Time,
+        socket: &PacketSocket,
+        round: &Round,
+        context: &Context,
+        node: &Node,
+        path: &PathState,
+    ) {
         let size = if round.is_large { self.own.frame_size() } else { 0 };
         let ProbeConfig { vips, port, .. } = self.monitor.config();
         for probe in &round.probes {
             let Some(to) = vips.iter().find(|vip| vip.is_ipv6() == probe.v6) else { continue };
             let Some(from) = self.own.address(version_of(to), vips) else { continue };
             let payload = probe::sign(probe, &context.secrets.keys());
-            for mac in destinations(&context.config, node) {
+            for mac in destinations(now, &context.config, node) {
                 // Ignore errors. If the queue is full or the interface is down, the other hosts should see this probe as
                 // lost.
                 let _ = probe::frame((path.mac, mac), from, *to, *port, &payload).map(|mut frame| {
@@ -165,13 +173,17 @@ fn probe_config(config: &ClusterConfig) -> ProbeConfig {
     ProbeConfig::new(config, setup::probe_port(config))
 }
 
-/// Returns the MAC addresses of the live peers.
-fn peer_macs<'a>(config: &'a ClusterConfig, node: &'a Node) -> impl Iterator<Item = [u8; 6]> + 'a {
-    let alive = config.hosts.iter().filter(|host| node.is_peer_alive(&host.name));
-    alive.filter_map(|host| node.peer_mac(&host.name))
+/// Returns the MAC addresses of the peers that exchange probes with this host.
+fn peer_macs<'a>(now: Time, config: &'a ClusterConfig, node: &'a Node) -> impl Iterator<Item = [u8; 6]> + 'a {
+    let peers = config.hosts.iter().filter(move |host| node.probing_peer(now, &host.name).is_some());
+    peers.filter_map(|host| node.peer_mac(&host.name))
 }
 
 /// Returns the MAC addresses to which probes are sent, which are those that client packets are sent to.
-fn destinations(config: &ClusterConfig, node: &Node) -> Vec<[u8; 6]> {
-    if config.link == Link::Relay { peer_macs(config, node).collect() } else { vec![config.mac.octets()] }
+fn destinations(now: Time, config: &ClusterConfig, node: &Node) -> Vec<[u8; 6]> {
+    if config.link == Link::Relay {
+        peer_macs(now, config, node).collect()
+    } else {
+        vec![config.mac.octets()]
+    }
 }

@@ -3,6 +3,7 @@
 //! These tests wait for service to return and make no timing assertions. `test-env/bench/pair` measures the timings.
 
 mod cold_boot;
+mod hold_down;
 mod network;
 mod remote_config;
 
