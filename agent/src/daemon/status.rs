@@ -255,7 +255,7 @@ impl Snapshot<'_> {
             }),
             Some(Drained) => Some("drained by an operator".into()),
             Some(NoWeight) => Some("the host has weight 0".into()),
-            Some(NoDelivery) => Some("the host receives no VIP traffic".into()),
+            Some(NoDelivery) => Some("the host cannot receive or reply to VIP traffic".into()),
             Some(Ineligible::Unhealthy) => health.or_else(|| Some("unhealthy".into())),
             Some(LinkedService) => Some(
                 "a service that must run on the same host is unhealthy, drained or on standby there".into(),

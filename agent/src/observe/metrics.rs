@@ -61,7 +61,7 @@ const METRICS: &[Metric] = &[
     metric("onemac_host_service_healthy", "Whether a service is healthy on a host; 1 if it has no health check", |s| {
         all(&s.hosts, |h| each(&h.services, |(service, it)| ([("host", h.name.clone()), ("service", service.clone())], f64::from(it.healthy))))
     }),
-    metric("onemac_host_blind", "Whether a host receives no VIP traffic although other hosts do", |s| {
+    metric("onemac_host_blind", "Whether a host cannot receive or reply to VIP traffic although other hosts can", |s| {
         each(&s.hosts, |h| ([("host", h.name.clone())], f64::from(h.no_delivery)))
     }),
     metric("onemac_host_probe_seconds", "Time since the last delivery probe from a host", |s| {

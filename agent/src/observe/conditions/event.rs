@@ -103,11 +103,12 @@ pub fn describe(event: &Event) -> (Level, String) {
         Event::Left { host } => (Info, format!("{} has left the cluster", who(host))),
         Event::DeliveryChanged { no_delivery: true } => (
             Warn,
-            "VIP traffic reaches other hosts but not this one; releasing this host's slices until it does"
+            "VIP traffic reaches other hosts but not this one, or this host's replies are being lost; releasing its \
+             slices until that is resolved"
                 .into(),
         ),
         Event::DeliveryChanged { no_delivery: false } => {
-            (Info, "VIP traffic reaches this host again; taking back its slices".into())
+            (Info, "VIP traffic to and from this host works again; taking back its slices".into())
         }
         Event::ConfigChanged => (Info, "the new configuration is active".into()),
     }

@@ -225,7 +225,7 @@ fn row(s: &Status, i: usize, h: &Host) -> String {
         services.push(format!("<span{class}>{}: {}</span>", Text(join_abbreviated(names)), Text(why)));
     }
     if h.no_delivery {
-        services.push(r#"<span class="ill">receives no VIP traffic</span>"#.into());
+        services.push(r#"<span class="ill">cannot receive or reply to VIP traffic</span>"#.into());
     }
     if h.connections > 0 {
         services.push(format!(

@@ -94,7 +94,7 @@ fn obstacle(host: &Host, service: &Service) -> Option<String> {
             host.name
         ))
     } else if host.no_delivery {
-        Some("it receives no VIP traffic".into())
+        Some("it cannot receive or reply to VIP traffic".into())
     } else if is_drained && !standing.healthy {
         Some(format!("{name} is unhealthy there; see `onemac status`"))
     } else if !is_able || !standing.healthy {
