@@ -97,11 +97,15 @@ impl World {
         if !sender.can_send_frames() || sender.probes_lost > 0 {
             return;
         }
+        let outbound_loss = sender.port.1.loss;
         for (to, receiver) in self.hosts.iter_mut().enumerate() {
             let arrives = to != from
                 && receiver.receives_vip_frames()
                 && !self.network.is_cut(from, to)
-                && !(probe.v6 && receiver.no_ipv6_delivery > 0);
+                && !(probe.v6 && receiver.no_ipv6_delivery > 0)
+                && [outbound_loss, receiver.port.0.loss]
+                    .iter()
+                    .all(|loss| *loss == 0 || !self.rng.chance(*loss));
             if let Some(probes) =
                 receiver.probes.as_mut().filter(|it| arrives && it.socket.len() < SOCKET_CAPACITY)
             {
