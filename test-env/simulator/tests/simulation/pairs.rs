@@ -54,6 +54,23 @@ fn host_that_stops_receiving_again_soon_after_a_repair_yields() {
     }
 }
 
+/// Earlier faults use up probe tokens and make the router look lossy. Faults of 300 ms or less are not covered: they pass
+/// the self-check, which leaves no tokens for the next one (see docs/safety.md).
+#[test]
+fn host_whose_receive_path_keeps_failing_yields_every_time() {
+    let takes_over = |ms: &u64| {
+        let mut world = converged_cluster(&Config { seed: *ms, ..config(2, Partition::Serve) });
+        let shares = owned(&world);
+        [*ms, *ms, *ms, 3000, *ms, 3000].into_iter().any(|ms| {
+            assert_owned_within(&mut world, 200_000, [shares[0], shares[1]]);
+            world.inject_fault(Fault::CannotReceive { host: 0, ms });
+            world.run(world.now + (ms + 500) * MS, |world| !node(world, 1).state().is_serving()) != Ok(false)
+        })
+    };
+    let failed: Vec<u64> = (350..3000).step_by(50).filter(takes_over).collect();
+    assert!(failed.is_empty(), "ns1 stopped serving with faults of {failed:?} ms");
+}
+
 #[test]
 fn host_that_receives_few_frames_stays_out_of_service() {
     for seed in 0..70 {
@@ -91,16 +108,25 @@ fn lossy_host_yields_behind_any_router_even_if_it_was_serving_alone() {
 /// Random loss can spare the first probes, so no bound holds for every run.
 #[test]
 #[ignore = "slow; test-env/test runs it"]
-fn host_that_loses_most_outgoing_frames_nearly_always_hands_over_within_three_seconds() {
+fn host_that_loses_most_outgoing_frames_nearly_always_stays_out_after_three_seconds() {
     let into = Impairment::default();
-    let is_late = |seed: &u64| {
-        let mut world = converged_cluster(&Config { seed: *seed, ..config(4, Partition::Serve) });
-        advance(&mut world, 2000 + seed * 37 % 1000);
-        world.inject_fault(Fault::Port { host: 0, into, out: Impairment { loss: 700, ..into }, ms: FOREVER });
-        !world.run(world.now + 3000 * MS, |world| owned(world)[1..].iter().sum::<u32>() == 16).unwrap()
-    };
-    let late: Vec<u64> = (0..400).step_by(2).filter(is_late).collect();
-    assert!(late.len() <= 15, "seeds {late:?}");
+    let is_spared = |world: &World| owned(world)[1..].iter().sum::<u32>() == 16;
+    for hosts in [2, 4] {
+        let is_late_or_back = |seed: &u64| {
+            let mut world = converged_cluster(&Config { seed: *seed, ..config(hosts, Partition::Serve) });
+            advance(&mut world, 2000 + seed * 37 % 1000);
+            world.inject_fault(Fault::Port {
+                host: 0,
+                into,
+                out: Impairment { loss: 700, ..into },
+                ms: FOREVER,
+            });
+            advance(&mut world, 3000);
+            !is_spared(&world) || world.run(world.now + 27_000 * MS, |world| !is_spared(world)).unwrap()
+        };
+        let seeds: Vec<u64> = (0..400).step_by(2).filter(is_late_or_back).collect();
+        assert!(seeds.len() <= 12, "{hosts} hosts: seeds {seeds:?}");
+    }
 }
 
 #[test]
@@ -144,6 +170,20 @@ fn survivor_serves_when_peer_and_only_neighbour_fail_together() {
         let mut world = converged_cluster(&config);
         world.inject_fault(Fault::RouterDown { ms: FOREVER });
         world.inject_fault(Fault::PowerCut { host: 0 });
+        assert_owned_within(&mut world, 3000, [0, 16]);
+    }
+}
+
+/// With some of these delays, the neighbour fails in the middle of the survivor's self-check.
+#[test]
+fn survivor_serves_when_the_only_neighbour_fails_just_after_the_peer() {
+    for ms in (100..500).step_by(4) {
+        let config =
+            Config { seed: ms, router: Router::None, frames_every_ms: 10, ..config(2, Partition::Serve) };
+        let mut world = converged_cluster(&config);
+        world.inject_fault(Fault::PowerCut { host: 0 });
+        advance(&mut world, ms);
+        world.inject_fault(Fault::RouterDown { ms: FOREVER });
         assert_owned_within(&mut world, 3000, [0, 16]);
     }
 }
@@ -211,6 +251,59 @@ fn hold_down_ends_when_the_serving_host_becomes_unhealthy() {
     assert_eq!(owned(&world), [0, 16], "the second fault is followed by a hold-down of 10 s");
     world.inject_fault(Fault::Unhealthy { host: 1, service: 0, ms: FOREVER });
     assert_owned_within(&mut world, 1000, [16, 0]);
+}
+
+/// ns1 cannot declare its own delivery failure for as long as ns0 reports one.
+#[test]
+fn damping_after_delivery_failures_ends_when_the_serving_host_has_one() {
+    let no_delivery = |host, ms| Fault::NoDelivery { host, ms, peer_frames_too: false };
+    for (fault, ms) in [(no_delivery(1, FOREVER), 3000), (Fault::RepliesLost { host: 1, ms: FOREVER }, 6000)]
+    {
+        let mut world = converged_cluster(&config(2, Partition::Serve));
+        let shares = owned(&world);
+        for _ in 0..5 {
+            assert_owned_within(&mut world, 60_000, [shares[0], shares[1]]);
+            world.inject_fault(no_delivery(0, 3000));
+            advance(&mut world, 3000);
+        }
+        advance(&mut world, 10_000);
+        assert_eq!(owned(&world), [0, 16], "ns0 has recovered, but is still damped");
+        world.inject_fault(fault);
+        assert_owned_within(&mut world, ms, [16, 0]);
+    }
+}
+
+/// After its fifth fault, ns0 is held down for 80 s.
+#[test]
+fn hold_down_ends_when_the_serving_host_has_a_fault() {
+    let (host, ms, none) = (1, FOREVER, Impairment::default());
+    for fault in [
+        Fault::PowerCut { host },
+        Fault::CannotSend { host, ms },
+        Fault::CannotReceive { host, ms },
+        Fault::RepliesLost { host, ms },
+        Fault::NoDelivery { host, ms, peer_frames_too: false },
+        Fault::NoIpv6Delivery { host, ms },
+        Fault::Port { host, into: none, out: Impairment { loss: 700, ..none }, ms },
+        Fault::Port { host, out: none, into: Impairment { loss: 970, ..none }, ms },
+    ] {
+        let mut world = converged_cluster(&config(2, Partition::Serve));
+        let shares = owned(&world);
+        for _ in 0..5 {
+            assert_owned_within(&mut world, 60_000, [shares[0], shares[1]]);
+            advance(&mut world, 30_000);
+            world.inject_fault(Fault::CannotReceive { host: 0, ms: 1000 });
+            advance(&mut world, 1000);
+        }
+        advance(&mut world, 5000);
+        assert_eq!(owned(&world), [0, 16], "ns0 has recovered, but is still held down");
+        world.inject_fault(fault.clone());
+        assert_eq!(
+            world.run(world.now + 12_000 * MS, |world| owned(world) == [16, 0]),
+            Ok(true),
+            "{fault:?}"
+        );
+    }
 }
 
 #[test]
