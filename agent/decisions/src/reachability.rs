@@ -93,6 +93,8 @@ pub struct Reachability {
     replies: Replies,
     uplink: Uplink,
     peers_miss_frames: bool,
+    /// The last time at which no peer's heartbeats were arriving.
+    pub(crate) heard_no_peer_at: Option<Time>,
     /// Whether this host is out of service because hardly any frames reach it.
     pub(crate) cannot_receive: bool,
 }
@@ -114,6 +116,7 @@ impl Reachability {
             replies: Replies::default(),
             uplink: Uplink::default(),
             peers_miss_frames: false,
+            heard_no_peer_at: None,
             cannot_receive: false,
         }
     }
@@ -306,8 +309,11 @@ impl Reachability {
             return self.targets.values().any(|neighbour| neighbour.confirms_lost_heartbeats(now));
         }
         let mut routers = self.routers().filter(|(address, _)| address.is_ipv6() == ipv6).peekable();
+        // Probes that were lost while nothing reached this host say nothing about its link now that it hears its peers again.
+        let is_current = |router: &Target| router.last_loss > self.heard_no_peer_at.map(|at| at + TIMEOUT);
         routers.peek().is_some()
-            && routers.all(|(_, router)| router.fails_only_here(now, self.peers_miss_frames))
+            && routers
+                .all(|(_, router)| is_current(router) && router.fails_only_here(now, self.peers_miss_frames))
     }
 
     fn routers(&self) -> impl Iterator<Item = (IpAddr, &Target)> {

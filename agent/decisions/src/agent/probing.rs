@@ -25,6 +25,9 @@ impl Agent {
     pub fn probe(&mut self, now: Time) -> Vec<Probe> {
         self.reachability.set_peers_miss_frames(now, self.exchange.peers_miss_frames());
         self.reachability.cannot_receive = self.cannot_receive(now);
+        if !self.exchange.hears_any_peer(now) {
+            self.reachability.heard_no_peer_at = Some(now);
+        }
         let probes = self.reachability.poll(now, self.unresponsive(now));
         let Agent { reachability, node, configs, .. } = self;
         reachability.record_peer_results(now, |router: IpAddr| {

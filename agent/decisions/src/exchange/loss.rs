@@ -58,6 +58,11 @@ impl Reception {
 }
 
 impl Exchange {
+    /// Returns whether the heartbeats of at least one peer are arriving.
+    pub(crate) fn hears_any_peer(&self, now: Time) -> bool {
+        self.peers.values().any(|peer| peer.proven && self.is_recent(now, peer.last_received()))
+    }
+
     /// Returns whether a peer that hears this host is heard only now and then, and no peer is heard steadily.
     pub(crate) fn hears_peers_intermittently(&self, now: Time) -> bool {
         let peers = || self.others.iter().filter_map(|host| self.peers.get(host)).filter(|peer| peer.proven);

@@ -32,6 +32,8 @@ pub(super) struct Target {
     /// When the outstanding regular probe times out.
     pub deadline: Option<Time>,
     pub last_reply: Option<Time>,
+    /// When a probe was last counted as lost.
+    pub last_loss: Option<Time>,
     /// When a reply last arrived that no probe was waiting for.
     pub late_reply: Option<Time>,
     /// Start of the period during which another host has continuously reported that this machine replies to it.
@@ -104,8 +106,11 @@ impl Target {
     fn record(&mut self, now: Time, replied: bool) {
         if replied {
             self.last_reply = Some(now);
-        } else if self.is_dependable() {
-            self.undependable_since = Some(now);
+        } else {
+            self.last_loss = Some(now);
+            if self.is_dependable() {
+                self.undependable_since = Some(now);
+            }
         }
         self.silent_since = self.silent_since.or(Some(now)).filter(|_| !replied);
         self.losses = self.losses << 1 | u32::from(!replied);
@@ -206,8 +211,10 @@ impl Target {
     fn loses_most_probes(&self, now: Time) -> bool {
         // A handover over a link that delays frames would duplicate replies. The self-check deals with such a link.
         let is_delayed = self.late_reply.is_some_and(|at| now.since(at) < DETECTION_TIME * 2);
-        // A lossy link passes a few probes in a row now and then, so they only end a single outage.
-        let seems_repaired = self.is_back() || self.lost_of_last(4) == 0 && runs(self.losses) == 1;
+        // A lossy link passes a few probes in a row now and then, so they prove little while heartbeats are lost too.
+        let may_be_luck =
+            runs(self.losses) > 1 && self.missed_heartbeats[0].is_some_and(|at| now.since(at) < STALE);
+        let seems_repaired = self.is_back() || self.lost_of_last(4) == 0 && !may_be_luck;
         !is_delayed
             && self.failing_since.is_some_and(|since| now.since(since) >= LATE_REPLIES)
             && (!seems_repaired || self.loses_heartbeats(now))

@@ -368,8 +368,9 @@ fn missed_heartbeats_trigger_two_bursts_and_no_handover_if_the_router_replies() 
 fn lucky_replies_do_not_end_the_cut_off_of_a_lossy_host() {
     let mut host = Host::healthy();
     host.run(20_000, |probe| probe % 4 == 0);
+    host.reachability.set_peers_miss_frames(host.now(), true);
     let lucky = host.probes + 5;
-    for _ in 0..1000 {
+    for _ in 0..900 {
         host.run(10, |probe| probe <= lucky);
         assert!(host.reachability.is_cut_off(host.now(), false));
     }

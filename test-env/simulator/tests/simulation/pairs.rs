@@ -72,6 +72,23 @@ fn host_whose_receive_path_keeps_failing_yields_every_time() {
 }
 
 #[test]
+fn repaired_receive_faults_are_not_reported_as_a_delivery_failure() {
+    for ms in (500..3000).step_by(100) {
+        let mut world = converged_cluster(&Config { seed: ms, ..config(2, Partition::Serve) });
+        for _ in 0..4 {
+            world.inject_fault(Fault::CannotReceive { host: 0, ms });
+            advance(&mut world, ms);
+            assert_eq!(
+                world.run(world.now + 200_000 * MS, |world| node(world, 0).state().is_serving()),
+                Ok(true)
+            );
+            let has_failed = world.run(world.now + 1000 * MS, |world| node(world, 0).has_delivery_failure());
+            assert_eq!(has_failed, Ok(false), "faults of {ms} ms");
+        }
+    }
+}
+
+#[test]
 fn host_that_receives_few_frames_stays_out_of_service() {
     for seed in 0..70 {
         let mut world = converged_cluster(&Config { seed, ..config(2, Partition::Serve) });
