@@ -73,7 +73,12 @@ impl ReportedFault {
     pub(super) fn text(&self, hosts: &[String]) -> Text {
         let Text { what, advice } = self.describe();
         let hosts = hosts.join(", ");
-        Text::new(format!("{hosts}: {what}"), format!("on {hosts}: {advice}"))
+        let advice = match self {
+            // The fault is on the senders, which the advice names, rather than on the hosts that report it.
+            Self::Known(ClientFault::LossFrom { .. }) => advice,
+            _ => format!("on {hosts}: {advice}"),
+        };
+        Text::new(format!("{hosts}: {what}"), advice)
     }
 }
 
@@ -153,6 +158,14 @@ mod tests {
             ReportedFault::group(peers.into_iter(), &[full]),
             [Condition::Peer { hosts: vec!["b".into(), "c".into()], fault: loss }]
         );
+    }
+
+    #[test]
+    fn advice_names_only_the_host_to_repair() {
+        let advice = |fault| ReportedFault::Known(fault).text(&["reporter".into()]).advice;
+        assert!(advice(ClientFault::InboundLoss).starts_with("on reporter: "));
+        let outbound = advice(ClientFault::LossFrom { hosts: vec!["sender".into()] });
+        assert!(outbound.contains("on sender") && !outbound.contains("reporter"), "{outbound}");
     }
 
     #[test]

@@ -94,11 +94,11 @@ impl Condition {
             }
             Self::CannotReceive { hosts } => Text::new(
                 format!(
-                    "{} sending heartbeats but not serving clients, because of a link that loses most or all frames in one \
-                     direction",
+                    "{} sending heartbeats but not serving clients, because of a current or recent one-way link failure",
                     hosts_with_verb(hosts)
                 ),
-                "check the cable, switch port and VLAN of that host",
+                "check the cable, switch port and VLAN of that host; once the link works, the host rejoins automatically \
+                 after a hold-down",
             ),
             Self::SmallMtu { hosts } => Text::new(
                 format!(

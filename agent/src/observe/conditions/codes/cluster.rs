@@ -30,10 +30,12 @@ codes! {
          latency, increase `timing.lease`.";
 
     HOST_CANNOT_RECEIVE "host-cannot-receive" ["deaf host"]
-        "A host can send but not receive"
-        "Heartbeats arrive from the host, but it reports that it receives nothing (a one-way link failure). It has \
-         released its slices, and the other hosts serve its clients."
-        "Check that host's cable, switch port, VLAN and inbound firewall rules.";
+        "A host is out of service after a one-way link failure"
+        "Heartbeats arrive from the host, but it has released its slices, and the other hosts serve its clients. \
+         Usually it receives few frames or none. It may also be losing most of the frames that it sends, or still be \
+         held down after such a fault."
+        "Run `onemac status` on that host to see why it is not serving. Check its cable, switch port, VLAN and \
+         firewall rules.";
 
     STARTING "starting" ["holds back"]
         "This host is starting up"
@@ -59,8 +61,9 @@ codes! {
     HELD_DOWN "held-down" ["holds back"]
         "This host is held down after a failure"
         "This host recently lost connectivity or responded too slowly. It stays out of service until its connection \
-         has been stable for a while, so that a flapping link does not move clients back and forth. The delay grows \
-         with each failure."
+         has been stable for a while, so that a flapping link does not move clients back and forth. The first \
+         hold-down lasts about a second with the default timing. If the fault recurs within a minute, it lasts 10 \
+         seconds and doubles each time, up to 5 minutes. It ends early if no other host is serving."
         "Check the cable, and the switch port for errors or congestion. The host rejoins automatically.";
 
     LEASE_EXPIRED "lease-expired" ["no lease"]
