@@ -83,6 +83,7 @@ impl Node {
             return;
         }
         let view = View::new(&self.cluster, members);
+        self.record_merge(&view);
         let hosts = view.members.keys().cloned().collect();
         self.emit(Event::ViewChanged { view: view.id, hosts });
         if !self.view_is_complete() {

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::membership::Peer;
 use super::{Broken, Node, Partition};
-use crate::report::HostState;
+use crate::report::{HostState, ServingRole};
 use crate::time::Time;
 use crate::view::View;
 
@@ -21,6 +21,8 @@ use crate::view::View;
 pub(super) struct Quorum {
     /// The latest view that all of its members agreed on.
     pub consensus: Option<View>,
+    /// Whether a serving host outside `consensus` has appeared since then, as happens when a partition heals.
+    pub is_merging: bool,
     /// When this host was last in contact with a majority.
     pub majority_heard: Time,
 }
@@ -84,8 +86,22 @@ impl Node {
             && agreed().is_some_and(|member| member.incarnation != peer.stamp.incarnation)
     }
 
+    /// Records whether a new view adds serving hosts to the last agreement.
+    ///
+    /// They may have a majority of their own, and rely on our notice period as soon as we acknowledge them. In a two-host
+    /// cluster, the peer has no majority without us.
+    pub(super) fn record_merge(&mut self, view: &View) {
+        let Some(consensus) = self.quorum.consensus.as_ref().filter(|_| self.cluster.hosts.len() > 2) else {
+            return;
+        };
+        let mut added = view.members.keys().filter(|host| !consensus.members.contains_key(*host));
+        self.quorum.is_merging |= added
+            .any(|host| self.live_report(host).is_some_and(|it| it.serving_role() == ServingRole::Serving));
+    }
+
     /// Records the current view as the latest one that all of its members agreed on.
     pub(super) fn record_consensus(&mut self) {
+        self.quorum.is_merging = false;
         if let Some(view) = self
             .agreement
             .view
@@ -102,7 +118,9 @@ impl Node {
     /// expiry period. A host that has left or is isolated holds no slices, but its last acknowledgements may still
     /// support another host's lease.
     fn missing_hosts_lack_majority(&self, now: Time) -> bool {
-        let Some(view) = &self.quorum.consensus else { return false };
+        let Some(view) = self.quorum.consensus.as_ref().filter(|_| !self.quorum.is_merging) else {
+            return false;
+        };
         let of_view = || self.membership.peers.iter().filter(|(host, _)| view.members.contains_key(*host));
         let missing = || of_view().map(|(_, p)| p).filter(|p| !p.alive || self.has_just_restarted(p, now));
         let holds_nothing = |p: &Peer| match p.report.state {
@@ -122,8 +140,8 @@ impl Node {
     /// Returns the earliest time at which a peer that reports having no majority may take over, or `None` if it does
     /// not have to give notice.
     ///
-    /// A peer must give notice if the last agreement it knows of included all hosts ([`Self::missing_hosts_lack_majority`]). That
-    /// is the case if it knows that this host entered a view of all hosts, and this host has had only such views since.
+    /// A peer must give notice if it knows that this host entered a view of all hosts, and this host has had only such views
+    /// since. See [`Self::missing_hosts_lack_majority`] and [`Self::record_merge`].
     pub(super) fn takes_over_alone_at(&self, peer: &Peer) -> Option<Time> {
         let knows = self.view_is_complete() && peer.acked_seq >= Some(self.agreement.complete_view_seq);
         peer.heard_majority

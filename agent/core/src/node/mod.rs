@@ -423,7 +423,7 @@ impl Node {
         self.holds.clear();
         self.carry_over_delivery_health(now);
         self.carry_over_stability(now);
-        self.quorum = Quorum { consensus: None, majority_heard: now };
+        self.quorum = Quorum { majority_heard: now, ..Quorum::default() };
         self.orphans.reset();
         self.lease = lease::Lease::default();
         self.isolation.isolated = self.cluster.hosts.len() > 1;

@@ -4,6 +4,7 @@ use onemac_core::node::{Input, Mutation, Partition};
 use onemac_sim::config::Config;
 use onemac_sim::fault::{AdminCommand, Fault, Incarnation, PlannedFault};
 use onemac_sim::mask::Mask;
+use onemac_sim::network::Impairment;
 use onemac_sim::run::reset_bound;
 use onemac_sim::scenarios::{advance, at, config, converged_cluster, cut, node, violations};
 use onemac_sim::world::{Violation, World};
@@ -225,4 +226,20 @@ fn one_sided_failure_detection_resets_no_connections() {
     ];
     let config = Config { fault_phase_ms: 11_000, ..config(7, Partition::Majority) };
     assert_eq!(violations(200, None, &plan, &Config { connections_end: 0, ..config }), []);
+}
+
+/// ns3 serves alone, meets the other hosts, and stops hearing them before they agree, because ns4 is paused.
+#[test]
+fn host_that_is_cut_off_during_a_merge_gives_notice_before_taking_over() {
+    let into = Impairment { burst_ms: 8, ..Impairment::default() };
+    let out = Impairment { loss: 1000, ..Impairment::default() };
+    let plan = [
+        at(299, Fault::Port { host: 3, into, out, ms: 609 }),
+        at(340, Fault::Kill { host: 3 }),
+        at(356, Fault::Start { host: 3, incarnation: Incarnation::Same }),
+        at(926, Fault::Pause { host: 4, ms: 151, kernel_continues: false }),
+        at(1059, cut(&[0, 1, 2, 4, 5, 6], &[3], 427)),
+        at(1183, cut(&[0, 1, 2, 3, 5, 6], &[4], 266)),
+    ];
+    assert_eq!(violations(100, None, &plan, &Config::from_seed(363_087_573, None, None)), []);
 }
