@@ -242,7 +242,7 @@ impl ResolutionMonitor {
     /// Returns the proofs that are due.
     fn poll_proofs(&mut self, local: &LocalState<'_>) -> Vec<Transmit> {
         let (now, agent, config, mut due) = (local.now, local.agent, local.config(), Vec::new());
-        if !agent.state().is_serving() || config.hosts.len() < 2 || local.is_relay_mode() {
+        if !agent.may_advertise_vips() || config.hosts.len() < 2 || local.is_relay_mode() {
             return due;
         }
         for (index, version) in versions(&config.vips).into_iter().enumerate() {

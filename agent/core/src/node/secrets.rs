@@ -48,11 +48,23 @@ impl OtherSecrets {
 }
 
 impl Node {
+    fn is_listed_by_a_service(&self, host: &str) -> bool {
+        self.cluster.services.iter().any(|service| service.is_assigned_to(host))
+    }
+
+    /// Returns whether this host may send periodic ARP replies and neighbour advertisements for the VIPs.
+    ///
+    /// They keep hosts with another secret from starting, so a side that consists only of witnesses must not send them.
+    pub fn may_advertise_vips(&self) -> bool {
+        self.state().is_serving()
+            && (self.is_listed_by_a_service(&self.me)
+                || self.live_reports().any(|report| self.is_listed_by_a_service(&report.host)))
+    }
+
     /// Returns the hold reason if this joining host must wait for `missing` hosts that use a different secret.
     pub(super) fn wait_for_other_secret(&self, now: Time, missing: &[String]) -> Option<HoldReason> {
         // A host that no service lists, such as a witness, serves nothing. It neither blocks a side nor wins for one.
-        let is_listed =
-            |host: &&String| self.cluster.services.iter().any(|service| service.is_assigned_to(host));
+        let is_listed = |host: &&String| self.is_listed_by_a_service(host);
         let others = || {
             self.secrets.unauthenticated.iter().filter(|(host, _)| missing.contains(host) && is_listed(host))
         };

@@ -97,7 +97,7 @@ impl World {
         let is_simulated = self.config.kind == RunKind::Persistent && self.config.seed.is_multiple_of(2);
         let arrives = |(from, sender): (usize, &Host)| {
             sender.is_running(self.now)
-                && sender.node.as_ref().is_some_and(|agent| agent.state().is_serving())
+                && sender.node.as_ref().is_some_and(|agent| agent.may_advertise_vips())
                 && sender.can_send_frames()
                 && self
                     .network

@@ -390,6 +390,17 @@ fn host_without_services_does_not_lock_out_hosts_with_another_secret() {
     }
 }
 
+/// This configuration simulates unsolicited ARP replies, and its only service does not list ns1.
+#[test]
+fn arp_replies_of_a_lone_witness_do_not_lock_out_hosts_with_another_secret() {
+    let start = |ms, host| at(ms, Fault::Start { host, incarnation: Incarnation::Later });
+    let mut plan = vec![at(1592, Fault::OldSecret { host: 1 })];
+    plan.extend((0..3).map(|host| at(1592, Fault::PowerCut { host })));
+    plan.extend([start(1716, 1), start(2911, 0), start(3741, 2)]);
+    let config = Config::from_seed(363_023_516, None, None);
+    assert_eq!(onemac_sim::run::run(&config, &plan, false).violation, None);
+}
+
 /// The witness ns2 boots first, and the host with the old secret serves before ns1 boots.
 #[test]
 fn witness_does_not_let_a_host_serve_beside_one_with_another_secret() {
