@@ -274,10 +274,9 @@ impl ResolutionMonitor {
         faults: Vec<Fault>,
     ) -> ProbeResults {
         let (now, agent, config) = (local.now, local.agent, local.config());
+        let expects_proofs = !local.is_relay_mode() && !agent.has_only_witnesses();
         let sends_proofs = |host: &&str| {
-            !local.is_relay_mode()
-                && *host != local.name()
-                && agent.protocol_version(host) >= MIN_PROOF_PROTOCOL
+            expects_proofs && *host != local.name() && agent.protocol_version(host) >= MIN_PROOF_PROTOCOL
         };
         let proving: Vec<&str> = serving.iter().copied().filter(sends_proofs).collect();
         self.proofs.expect(now, &proving);

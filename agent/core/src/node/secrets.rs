@@ -56,9 +56,13 @@ impl Node {
     ///
     /// They keep hosts with another secret from starting, so a side that consists only of witnesses must not send them.
     pub fn may_advertise_vips(&self) -> bool {
-        self.state().is_serving()
-            && (self.is_listed_by_a_service(&self.me)
-                || self.live_reports().any(|report| self.is_listed_by_a_service(&report.host)))
+        self.state().is_serving() && !self.has_only_witnesses()
+    }
+
+    /// Returns whether this host and all its live peers are witnesses, which are hosts that no service lists.
+    pub fn has_only_witnesses(&self) -> bool {
+        !self.is_listed_by_a_service(&self.me)
+            && !self.live_reports().any(|report| self.is_listed_by_a_service(&report.host))
     }
 
     /// Returns the hold reason if this joining host must wait for `missing` hosts that use a different secret.

@@ -6,6 +6,7 @@ mod cold_boot;
 mod hold_down;
 mod network;
 mod remote_config;
+mod witness;
 
 use std::time::Duration;
 
