@@ -1,9 +1,11 @@
 //! Tests for two hosts behind an ordinary router, and for clusters whose hosts boot with different files.
 
+use std::time::Duration;
+
 use onemac_core::node::Partition;
 use onemac_sim::check::Checks;
 use onemac_sim::clock::MS;
-use onemac_sim::config::{Config, Router};
+use onemac_sim::config::{Config, Router, RunKind};
 use onemac_sim::fault::{Fault, Incarnation};
 use onemac_sim::network::Impairment;
 use onemac_sim::scenarios::{advance, at, bits, config, converged_cluster, cut, node, owned, violations};
@@ -390,14 +392,25 @@ fn host_without_services_does_not_lock_out_hosts_with_another_secret() {
     }
 }
 
-/// This configuration simulates unsolicited ARP replies, and its only service does not list ns1.
+/// Unsolicited ARP replies are simulated in persistent runs with an even seed.
 #[test]
 fn arp_replies_of_a_lone_witness_do_not_lock_out_hosts_with_another_secret() {
     let start = |ms, host| at(ms, Fault::Start { host, incarnation: Incarnation::Later });
     let mut plan = vec![at(1592, Fault::OldSecret { host: 1 })];
     plan.extend((0..3).map(|host| at(1592, Fault::PowerCut { host })));
     plan.extend([start(1716, 1), start(2911, 0), start(3741, 2)]);
-    let config = Config::from_seed(363_023_516, None, None);
+    let mut config = Config {
+        seed: 363_023_516,
+        kind: RunKind::Persistent,
+        router: Router::RateLimited,
+        drift_ppm: 30_000,
+        own_network: true,
+        reads_together: true,
+        fault_phase_ms: 4250,
+        ..config(3, Partition::Serve)
+    };
+    config.timing.lease = Duration::from_millis(500);
+    config.services[0].hosts = ["ns2", "ns0"].map(|host| (host.into(), None)).into();
     assert_eq!(onemac_sim::run::run(&config, &plan, false).violation, None);
 }
 

@@ -1,6 +1,10 @@
 //! Scenarios in which an owner fails while other hosts still have connections in its slices.
 
+use std::time::Duration;
+
 use onemac_core::node::{Input, Mutation, Partition};
+use onemac_core::service::{Mode, Service};
+use onemac_core::time::Timing;
 use onemac_sim::config::Config;
 use onemac_sim::fault::{AdminCommand, Fault, Incarnation, PlannedFault};
 use onemac_sim::mask::Mask;
@@ -241,5 +245,24 @@ fn host_that_is_cut_off_during_a_merge_gives_notice_before_taking_over() {
         at(1059, cut(&[0, 1, 2, 4, 5, 6], &[3], 427)),
         at(1183, cut(&[0, 1, 2, 3, 5, 6], &[4], 266)),
     ];
-    assert_eq!(violations(100, None, &plan, &Config::from_seed(363_087_573, None, None)), []);
+    let weights = [(2, None), (3, None), (4, Some(3)), (5, Some(3)), (6, None), (0, Some(3))];
+    let shared = Service {
+        hosts: weights.map(|(host, weight)| (format!("ns{host}"), weight)).into(),
+        ..Service::shared("service0")
+    };
+    let single = Service {
+        hosts: ["ns6", "ns0"].map(|host| (host.into(), None)).into(),
+        mode: Mode::Single { preempt: false },
+        ..Service::shared("default")
+    };
+    let config = Config {
+        services: vec![shared, single],
+        timing: Timing { heartbeat: Duration::from_millis(50), lease: Duration::from_millis(250) },
+        drift_ppm: 500,
+        reads_together: true,
+        connections_end: 5,
+        fault_phase_ms: 2250,
+        ..config(7, Partition::Serve)
+    };
+    assert_eq!(violations(100, None, &plan, &config), []);
 }
