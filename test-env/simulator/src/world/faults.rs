@@ -139,13 +139,16 @@ impl World {
 
     /// Passes the health check result to a host's agent if it has changed.
     fn report_health(&mut self, host: usize, service: usize) {
-        let ill = self.hosts[host].health_failures[service] > 0;
+        let is_unhealthy = self.hosts[host].health_failures[service] > 0;
         let service = self.config.services[service].name.clone();
         let known = |node: &Node| node.as_member().unhealthy.contains(&service);
-        if self.hosts[host].node.as_ref().is_none_or(|node| known(node) == ill) {
+        if self.hosts[host].node.as_ref().is_none_or(|node| known(node) == is_unhealthy) {
             return;
         }
-        self.operator(host, Input::Health { service, health_failure: ill.then(|| "the check fails".into()) });
+        self.operator(
+            host,
+            Input::Health { service, health_failure: is_unhealthy.then(|| "the check fails".into()) },
+        );
     }
 
     fn pause(&mut self, host: usize, ms: u64, kernel_goes_on: bool) {

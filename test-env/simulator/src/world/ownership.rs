@@ -23,14 +23,18 @@ impl World {
     /// Returns a view's members for the running hosts that `counts` selects, based on their actual state rather than
     /// their reports.
     pub fn members(&self, counts: impl Fn(usize) -> bool) -> BTreeMap<String, Member> {
-        let ill = |host: &Host| {
-            let ill =
+        let unhealthy = |host: &Host| {
+            let failing =
                 self.config.services.iter().zip(&host.health_failures).filter(|(_, reasons)| **reasons > 0);
-            ill.map(|(service, _)| service.name.clone()).collect()
+            failing.map(|(service, _)| service.name.clone()).collect()
         };
         let member = |host: &Host| {
             let node = host.node.as_ref()?;
-            Some(Member { eligible: node.state().is_serving(), unhealthy: ill(host), ..node.as_member() })
+            Some(Member {
+                eligible: node.state().is_serving(),
+                unhealthy: unhealthy(host),
+                ..node.as_member()
+            })
         };
         let hosts = self.hosts.iter().enumerate().filter(|(i, _)| counts(*i));
         hosts.filter_map(|(i, host)| Some((name(i), member(host)?))).collect()

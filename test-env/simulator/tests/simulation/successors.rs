@@ -8,6 +8,7 @@ use onemac_core::time::Timing;
 use onemac_sim::config::Config;
 use onemac_sim::fault::{AdminCommand, Fault, Incarnation, PlannedFault};
 use onemac_sim::mask::Mask;
+use onemac_sim::name::name;
 use onemac_sim::network::Impairment;
 use onemac_sim::run::reset_bound;
 use onemac_sim::scenarios::{advance, at, config, converged_cluster, cut, node, violations};
@@ -247,7 +248,7 @@ fn host_that_is_cut_off_during_a_merge_gives_notice_before_taking_over() {
     ];
     let weights = [(2, None), (3, None), (4, Some(3)), (5, Some(3)), (6, None), (0, Some(3))];
     let shared = Service {
-        hosts: weights.map(|(host, weight)| (format!("ns{host}"), weight)).into(),
+        hosts: weights.map(|(host, weight)| (name(host), weight)).into(),
         ..Service::shared("service0")
     };
     let single = Service {

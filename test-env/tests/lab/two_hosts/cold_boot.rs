@@ -4,14 +4,9 @@ use std::fs;
 use std::net::Ipv4Addr;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
 use onemac_test_env::{ClusterConfig, Host, Lab, Plan};
 
-use super::{PATIENCE, owned, wait_served_by};
-
-fn clients(lab: &Lab) -> Prober {
-    Prober::new(lab.clients(), 20, 0)
-}
+use super::{PATIENCE, clients, owned, wait_served_by};
 
 /// Powers off h1, applies a config on h2, and then powers off the remaining hosts.
 fn h1_misses_an_apply(lab: &Lab, config: &ClusterConfig) -> Result<()> {

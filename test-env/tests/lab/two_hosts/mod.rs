@@ -16,6 +16,10 @@ use onemac_test_env::{Host, Lab, owned_slices};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
+fn clients(lab: &Lab) -> Prober {
+    Prober::new(lab.clients(), 20, 0)
+}
+
 fn owned(host: &Host) -> u64 {
     host.status().and_then(|status| owned_slices(&status)).unwrap_or_default()
 }

@@ -3,10 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
 use onemac_test_env::{Lab, Plan};
 
-use super::{PATIENCE, wait_served_by};
+use super::{PATIENCE, clients, wait_served_by};
 
 /// Builds a lab in which h1 and h2 serve and the other hosts are witnesses.
 fn pair_with_witnesses(count: u8) -> Result<Lab> {
@@ -33,7 +32,7 @@ fn witness_with_an_old_secret_does_not_lock_out_the_pair() -> Result<()> {
     start_witness(&lab, 3)?;
     lab.host(1).start_agent()?;
     lab.host(2).start_agent()?;
-    wait_served_by(&lab, &[1, 2], &Prober::new(lab.clients(), 20, 0))
+    wait_served_by(&lab, &[1, 2], &clients(&lab))
 }
 
 #[test]
@@ -46,7 +45,7 @@ fn witnesses_alone_do_not_report_blocked_arp_replies() -> Result<()> {
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(6) {
         let problems = lab.host(3).status()?["problems"].to_string();
-        ensure!(!problems.contains("ARP inspection"), "{problems}");
+        ensure!(!problems.contains("arp-replies-blocked"), "{problems}");
         std::thread::sleep(Duration::from_millis(500));
     }
     Ok(())
