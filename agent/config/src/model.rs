@@ -110,6 +110,28 @@ pub struct Timing {
     pub lease: Duration,
     /// How long existing connections may stay on a slice's previous owner, 0 s to 24 h.
     pub drain_timeout: Duration,
+    /// How long after a host's last heartbeat the others start to reset its TCP connections, 0 s to 10 min.
+    pub reset_after: Duration,
+    /// How long a stopping agent waits for open connections, 0 s to 24 h. `None` stands for the default, which depends on
+    /// `drain_timeout`; see [`Timing::stop_timeout`].
+    pub stop_timeout: Option<Duration>,
+}
+
+impl Timing {
+    /// Returns how long a stopping agent waits for open connections.
+    #[must_use]
+    pub fn stop_timeout(&self) -> Duration {
+        self.stop_timeout.unwrap_or_else(|| self.default_stop_timeout())
+    }
+
+    /// An operator who has chosen a `drain_timeout` expects it to apply to a stop as well.
+    pub(crate) fn default_stop_timeout(&self) -> Duration {
+        if self.drain_timeout == Self::default().drain_timeout {
+            Duration::from_secs(30)
+        } else {
+            self.drain_timeout
+        }
+    }
 }
 
 impl Default for Timing {
@@ -118,6 +140,8 @@ impl Default for Timing {
             heartbeat: Duration::from_millis(100),
             lease: Duration::from_millis(800),
             drain_timeout: Duration::from_secs(600),
+            reset_after: Duration::from_secs(5),
+            stop_timeout: None,
         }
     }
 }

@@ -35,6 +35,12 @@ impl ClusterConfig {
         out.line(2, "heartbeat", duration::print(self.timing.heartbeat));
         out.line(2, "lease", duration::print(self.timing.lease));
         out.line(2, "drain_timeout", duration::print(self.timing.drain_timeout));
+        if self.timing.reset_after != crate::Timing::default().reset_after {
+            out.line(2, "reset_after", duration::print(self.timing.reset_after));
+        }
+        if let Some(stop_timeout) = self.timing.stop_timeout {
+            out.line(2, "stop_timeout", duration::print(stop_timeout));
+        }
         out.open(0, "hosts");
         for host in &self.hosts {
             out.host(host);

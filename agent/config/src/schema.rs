@@ -65,7 +65,7 @@ pub(crate) static TOP: Section = Section {
         optional("affinity", "`client`, `network` or `client-port`"),
         optional("partition", "`serve` or `majority`"),
         optional("router", "`true` or `false`"),
-        optional("timing", "a mapping with `heartbeat`, `lease` or `drain_timeout`"),
+        optional("timing", "a mapping with keys such as `heartbeat`, `lease` or `drain_timeout`"),
         required("hosts", "a list of 1 to 256 hosts, each with `name`, `gossip` and `interface`"),
         optional("metrics", "a mapping with `listen`"),
         optional("sync", "a mapping with `interface` and `id`"),
@@ -106,6 +106,8 @@ pub(crate) static TIMING: Section = Section {
         optional("heartbeat", "a duration from 10ms to 10s"),
         optional("lease", "a duration from five heartbeats to 60s"),
         optional("drain_timeout", "a duration from 0s to 24h"),
+        optional("reset_after", "a duration from 0s to 10m"),
+        optional("stop_timeout", "a duration from 0s to 24h"),
     ],
     synonyms: &[
         ("interval", "heartbeat"),

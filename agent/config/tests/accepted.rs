@@ -122,7 +122,13 @@ fn parses_spec_example() {
         affinity: Affinity::Client,
         partition: Partition::Serve,
         router: false,
-        timing: Timing { heartbeat: ms(100), lease: ms(800), drain_timeout: ms(600_000) },
+        timing: Timing {
+            heartbeat: ms(100),
+            lease: ms(800),
+            drain_timeout: ms(600_000),
+            reset_after: ms(5000),
+            stop_timeout: None,
+        },
         hosts: vec![Host {
             name: "ns1".into(),
             gossip: "192.0.2.11:7946".parse().unwrap(),

@@ -8,7 +8,7 @@ slices: 1024
 affinity: client
 partition: serve
 router: false
-timing: { heartbeat: 100ms, lease: 800ms, drain_timeout: 10m }
+timing: { heartbeat: 100ms, lease: 800ms, drain_timeout: 10m, reset_after: 8s, stop_timeout: 1m }
 hosts:
   - { name: h1, gossip: "192.0.2.11:7946", interface: eth0, weight: 1, accept_apply: false }
   - { name: h2, gossip: "192.0.2.12:7946", interface: eth0 }

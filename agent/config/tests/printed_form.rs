@@ -53,3 +53,18 @@ fn accept_apply_is_printed_only_when_false() {
     assert_eq!(with("false").hosts.iter().map(|host| host.accept_apply).collect::<Vec<_>>(), [true, false]);
     assert!(with("false").to_yaml().ends_with("    weight: 1\n    accept_apply: false\n"));
 }
+
+#[test]
+fn stop_timeout_defaults_to_a_changed_drain_timeout_and_is_printed_only_if_it_differs() {
+    for (keys, seconds, printed) in [
+        ("lease: 1s", 30, false),
+        ("stop_timeout: 30s, reset_after: 5s", 30, false),
+        ("drain_timeout: 2m", 120, false),
+        ("drain_timeout: 2m, stop_timeout: 30s", 30, true),
+    ] {
+        let config = accept(&format!("{TWO_HOSTS}timing: {{ {keys} }}\n"));
+        assert_eq!(config.timing.stop_timeout().as_secs(), seconds, "{keys}");
+        assert_eq!(config.to_yaml().contains("stop_timeout"), printed, "{keys}");
+        assert!(!config.to_yaml().contains("reset_after"), "{keys}");
+    }
+}

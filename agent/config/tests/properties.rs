@@ -399,7 +399,13 @@ fn timing() -> BoxedStrategy<Timing> {
         .prop_flat_map(|heartbeat| {
             (Just(Duration::from_millis(heartbeat)), millis(heartbeat * 5..=60_000), millis(0..=86_400_000))
         })
-        .prop_map(|(heartbeat, lease, drain_timeout)| Timing { heartbeat, lease, drain_timeout })
+        .prop_flat_map(|times| {
+            (Just(times), millis(0..=600_000), proptest::option::of(millis(0..=86_400_000)))
+        })
+        .prop_map(|((heartbeat, lease, drain_timeout), reset_after, stop_timeout)| {
+            let timing = Timing { heartbeat, lease, drain_timeout, reset_after, stop_timeout: None };
+            Timing { stop_timeout: stop_timeout.filter(|value| *value != timing.stop_timeout()), ..timing }
+        })
         .boxed()
 }
 

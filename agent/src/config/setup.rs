@@ -317,6 +317,8 @@ mod tests {
             ("## `timing`", "heartbeat", "timing: {", "timing: { heartbeat: 110ms,"),
             ("## `timing`", "lease", "lease: 800ms", "lease: 900ms"),
             ("## `timing`", "drain_timeout", "timing: {", "timing: { drain_timeout: 1m,"),
+            ("## `timing`", "reset_after", "timing: {", "timing: { reset_after: 9s,"),
+            ("## `timing`", "stop_timeout", "timing: {", "timing: { stop_timeout: 9s,"),
             ("## `hosts`", "name", "name: a,", "name: c,"),
             ("## `hosts`", "gossip", "192.0.2.11", "192.0.2.13"),
             ("## `hosts`", "interface", "interface: eth0", "interface: eth2"),

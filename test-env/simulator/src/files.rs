@@ -63,6 +63,7 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
             lease: config.timing.lease,
             // Longer than any run, and different in each file.
             drain_timeout: Duration::from_secs(600 + u64::from(number)),
+            ..file::Timing::default()
         },
         hosts,
         services: config.services.iter().zip(1..).map(|(it, port)| service(config, it, port)).collect(),

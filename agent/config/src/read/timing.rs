@@ -1,4 +1,4 @@
-//! Parses the heartbeat interval, lease duration and drain timeout.
+//! Parses the heartbeat interval, the lease duration and the timeouts for open connections.
 
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ const LEASE_HEARTBEATS: u32 = 5;
 /// Default lease duration, in heartbeats.
 const DEFAULT_LEASE_HEARTBEATS: u32 = 8;
 const DRAIN_MAX: Duration = Duration::from_secs(24 * 3600);
+const RESET_AFTER_MAX: Duration = Duration::from_secs(600);
 
 /// Reads `timing`; every value has a default.
 pub(super) fn read(slot: Option<&Slot<'_>>, sink: &mut Sink) -> Option<Timing> {
@@ -33,6 +34,12 @@ pub(super) fn read(slot: Option<&Slot<'_>>, sink: &mut Sink) -> Option<Timing> {
     let drain_timeout = optional(timing.get("drain_timeout"), default.drain_timeout, |slot| {
         slot.duration(Duration::ZERO..=DRAIN_MAX, sink)
     });
+    let reset_after = optional(timing.get("reset_after"), default.reset_after, |slot| {
+        slot.duration(Duration::ZERO..=RESET_AFTER_MAX, sink)
+    });
+    let stop_timeout = optional(timing.get("stop_timeout"), None, |slot| {
+        slot.duration(Duration::ZERO..=DRAIN_MAX, sink).map(Some)
+    });
     let (heartbeat_value, lease_value) = fitting(heartbeat_value?, lease_value?, &default);
     let least = heartbeat_value * LEASE_HEARTBEATS;
     if let Some(lease) = lease.filter(|_| lease_value < least) {
@@ -41,7 +48,16 @@ pub(super) fn read(slot: Option<&Slot<'_>>, sink: &mut Sink) -> Option<Timing> {
             print(least)
         ));
     }
-    Some(Timing { heartbeat: heartbeat_value, lease: lease_value, drain_timeout: drain_timeout? })
+    let mut timing = Timing {
+        heartbeat: heartbeat_value,
+        lease: lease_value,
+        drain_timeout: drain_timeout?,
+        reset_after: reset_after?,
+        stop_timeout: None,
+    };
+    // Writing out the default must not change the config's ID.
+    timing.stop_timeout = stop_timeout?.filter(|value| *value != timing.default_stop_timeout());
+    Some(timing)
 }
 
 /// Returns the heartbeat and the lease. A missing value gets its default, or is derived from the other value if the
