@@ -60,5 +60,8 @@ fi
 %license /usr/share/licenses/onemac
 
 %changelog
+* Wed Dec 30 2026 onemac maintainers <onemac@example.org> - 0.4.0-1
+- See /usr/share/doc/onemac/changelog.gz.
+
 * Sun Dec 27 2026 onemac maintainers <onemac@example.org> - 0.3.0-1
 - See /usr/share/doc/onemac/changelog.gz.

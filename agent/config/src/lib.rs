@@ -12,6 +12,8 @@
 //! that the user typed (`0x50`, `1e3`). Instead, the tree is built from the events of the parser underlying
 //! serde-saphyr, which preserves the raw text.
 
+#![forbid(unsafe_code)]
+
 mod address;
 mod bytes;
 mod companions;

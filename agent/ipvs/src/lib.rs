@@ -5,6 +5,8 @@
 //! each change as the equivalent `ipvsadm` command. These modules are pure, as is `codec`, which encodes changes as
 //! messages and decodes the kernel's replies. [`Ipvs`] is the generic netlink socket that applies the changes.
 
+#![forbid(unsafe_code)]
+
 mod attributes;
 mod codec;
 pub mod command;

@@ -12,6 +12,8 @@
 //! The simulator does not model packet contents, the kernel's rules (which are tested in
 //! rules/tests/ruleset/packets.rs), datagram authentication, or several machines with the same name.
 
+#![forbid(unsafe_code)]
+
 pub mod check;
 pub mod clock;
 pub mod config;

@@ -1,5 +1,7 @@
 //! `test-env/sim`: runs the simulator and reports invariant violations.
 
+#![forbid(unsafe_code)]
+
 use std::process::ExitCode;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
