@@ -161,7 +161,7 @@ impl Report {
 const BASE_PROTOCOL_VERSION: u8 = 7;
 
 /// The protocol version that this binary implements.
-pub const PROTOCOL_VERSION: u8 = 9;
+pub const PROTOCOL_VERSION: u8 = 10;
 
 /// Additional report fields that hosts with protocol version 7 do not know. A rule that depends on one of them only
 /// applies to peers that support version 8 ([`crate::node::Node::protocol_version`]).
