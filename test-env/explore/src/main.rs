@@ -1,5 +1,7 @@
 //! `test-env/explore-all`: explores all states and reports any invariant violation.
 
+#![forbid(unsafe_code)]
+
 use std::collections::HashSet;
 use std::process::ExitCode;
 use std::time::Duration;
