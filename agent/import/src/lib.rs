@@ -4,6 +4,8 @@
 //! fill in and on every known difference in behaviour. Both readers produce LVS virtual services, which `assemble` turns into
 //! onemac services. The crate does no I/O.
 
+#![forbid(unsafe_code)]
+
 mod assemble;
 mod global_settings;
 mod ipvsadm;
