@@ -13,6 +13,7 @@ use super::event_counts::EventCounts;
 use super::event_log::EventLog;
 use super::local_checks::LocalChecks;
 use super::roles::RoleReporter;
+use super::stop_wait::WaitLog;
 use super::systemd::Systemd;
 use crate::kernel::Kernel;
 use crate::observe::log::Losses;
@@ -26,6 +27,7 @@ pub struct Housekeeping {
     pub counts: EventCounts,
     pub observers: Observers,
     pub roles: RoleReporter,
+    pub wait_log: WaitLog,
     event_log: EventLog,
     surroundings: LocalChecks,
     announcements: Announcements,
@@ -43,6 +45,7 @@ impl Housekeeping {
             systemd: Systemd::open(now),
             counts: EventCounts::new(),
             observers,
+            wait_log: WaitLog::default(),
             event_log: EventLog::new(events.clone()),
             surroundings: LocalChecks::new(now),
             announcements: Announcements::default(),

@@ -23,6 +23,7 @@ mod secrets;
 mod signals;
 mod slice_states;
 mod status;
+mod stop_wait;
 mod systemd;
 mod transports;
 
@@ -51,7 +52,7 @@ use self::probes::Probes;
 use self::real_servers::RealServers;
 pub use self::restart::close_inherited;
 use self::run_files::RunFiles;
-use self::signals::Signals;
+use self::signals::{RestartWatch, Signals};
 use self::transports::Transports;
 use crate::config::secret::Secrets;
 use crate::config::setup;
@@ -135,7 +136,7 @@ pub async fn run(
     let name = configs.start_params().cluster.config;
     let (socket, incoming) = open_socket(&context, &configs).await?;
     let questions = server::open(&socket_path(run_dir), events)?;
-    let signals = Signals::open()?;
+    let (signals, mut restart) = (Signals::open()?, RestartWatch::open()?);
 
     let mut file = CheckpointFile::new(run_dir, &context.host.name, name, warnings.clone());
     let last = file.take_over();
@@ -174,7 +175,7 @@ pub async fn run(
             };
             let served = serve(context, Arc::clone(&kernel), leftover, commits, endpoints).await;
             if let Ok(ExitState::KernelStillServing) = served {
-                exit_without_teardown(run_dir);
+                exit_without_teardown(run_dir, restart.is_restart());
             }
             let failures = kernel.tear_down().await;
             failures.iter().for_each(|failure| tracing::error!("{failure}"));
@@ -189,9 +190,12 @@ pub async fn run(
 }
 
 /// Exits without cleaning up, as a crash would, so that an agent started right away can resume without breaking
-/// connections. If none starts, a child process removes the leftover state.
-fn exit_without_teardown(run_dir: &Path) -> ! {
+/// connections. Unless that agent is certain to start, a child process removes the leftover state after a while.
+fn exit_without_teardown(run_dir: &Path, is_restart: bool) -> ! {
     let _ = fs::remove_file(socket_path(run_dir));
+    if is_restart {
+        std::process::exit(0);
+    }
     let program = std::env::current_exe().unwrap_or_else(|_| "onemac".into());
     let mut remover = Command::new(program);
     remover.args(["clean", "--left", "--run-dir"]).arg(run_dir).stdin(Stdio::null());

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use onemac_core::time::Time;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -32,6 +33,21 @@ impl Signals {
     }
 }
 
+/// Detects that systemd is stopping the agent in order to start it again. The unit's `RestartKillSignal` is SIGINT,
+/// because older agents handle that like SIGTERM.
+pub struct RestartWatch(Option<Signal>);
+
+impl RestartWatch {
+    pub fn open() -> Result<Self> {
+        let interrupts = std::env::var_os("NOTIFY_SOCKET").map(|_| signal(SignalKind::interrupt()));
+        interrupts.transpose().map(RestartWatch).map_err(cannot!("watch for signals"))
+    }
+
+    pub fn is_restart(&mut self) -> bool {
+        self.0.as_mut().is_some_and(|interrupts| interrupts.recv().now_or_never().is_some())
+    }
+}
+
 /// How to interpret a termination signal.
 #[derive(Debug, PartialEq, Eq)]
 pub enum TerminationSignal {
@@ -39,7 +55,7 @@ pub enum TerminationSignal {
     First,
     /// A duplicate of the first signal.
     Duplicate,
-    /// A second signal, which makes the agent exit immediately.
+    /// A second signal, which makes the agent exit without waiting any longer.
     Second,
 }
 

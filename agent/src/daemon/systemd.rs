@@ -19,9 +19,9 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying a message that could not be sent because the socket was full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Longest `drain_timeout` that the unit's `TimeoutStopSec` covers without the agent requesting an extension.
-const MAX_DRAIN_WITHOUT_EXTENSION: Duration = Duration::from_secs(600);
-/// Timeout extension requested from systemd for longer drains. The request is repeated every third of this period.
+/// Longest `stop_timeout` that the unit's `TimeoutStopSec` covers without the agent requesting an extension.
+const MAX_WAIT_WITHOUT_EXTENSION: Duration = Duration::from_secs(600);
+/// Timeout extension requested from systemd for longer waits. The request is repeated every third of this period.
 const TIMEOUT_EXTENSION: Duration = Duration::from_secs(60);
 /// Time after which the agent stops requesting extensions. A reboot is forced after 30 minutes (`JobTimeoutSec` of
 /// reboot.target), and other services also need time to stop before then.
@@ -61,15 +61,20 @@ impl Systemd {
         Systemd { to, beat, beat_due: now, due: now, ready: true, ..Systemd::default() }
     }
 
+    /// Returns whether systemd has started the agent.
+    pub fn is_present(&self) -> bool {
+        self.to.is_some()
+    }
+
     /// Returns when [`notify`](Self::notify) should next be called, or `None` if it never needs to be.
     pub fn due(&self) -> Option<Time> {
         self.to.as_ref().map(|_| self.due)
     }
 
-    /// Records that the agent was told to stop and may wait up to `drain_timeout` for its connections to close.
-    pub fn stopping(&mut self, now: Time, drain_timeout: Duration) {
+    /// Records that the agent was told to stop and may wait up to `stop_timeout` for its connections to close.
+    pub fn stopping(&mut self, now: Time, stop_timeout: Duration) {
         (self.stopping, self.stop_requested_at, self.due) = (true, Some(now), now);
-        self.more_due = (drain_timeout > MAX_DRAIN_WITHOUT_EXTENSION).then_some(now);
+        self.more_due = (stop_timeout > MAX_WAIT_WITHOUT_EXTENSION).then_some(now);
     }
 
     /// Returns whether systemd is about to kill the agent because it is still draining connections long after being
@@ -83,12 +88,12 @@ impl Systemd {
         let Some((socket, systemd)) = &self.to else { return };
         let beats = self.beat.is_some() && now >= self.beat_due;
         let changed = line != self.last_status;
-        let asks =
+        let extends =
             leaves && !self.is_stop_timeout_imminent(now) && self.more_due.is_some_and(|due| now >= due);
         let words = [
             self.ready.then_some(NotifyState::Ready),
             self.stopping.then_some(NotifyState::Stopping),
-            asks.then_some(NotifyState::ExtendTimeoutUsec(TIMEOUT_EXTENSION.as_micros() as u32)),
+            extends.then_some(NotifyState::ExtendTimeoutUsec(TIMEOUT_EXTENSION.as_micros() as u32)),
             beats.then_some(NotifyState::Watchdog),
             changed.then_some(NotifyState::Status(&line)),
         ];
@@ -101,7 +106,7 @@ impl Systemd {
             return;
         }
         (self.ready, self.stopping) = (false, false);
-        if asks {
+        if extends {
             self.more_due = Some(now + TIMEOUT_EXTENSION / 3);
         }
         self.last_status = line;
@@ -146,8 +151,10 @@ mod tests {
         systemd.stopping(Time::from_millis(2000), Duration::from_secs(3600));
         let more = "EXTEND_TIMEOUT_USEC=60000000\n";
         assert_eq!(received(&mut systemd, &at, 2, true), format!("STOPPING=1\n{more}"));
-        for (seconds, leaves, said) in [(3, true, ""), (22, true, more), (50, false, ""), (1600, true, "")] {
-            assert_eq!(received(&mut systemd, &at, seconds, leaves), said, "after {seconds} s");
+        for (seconds, leaves, expected) in
+            [(3, true, ""), (22, true, more), (50, false, ""), (1600, true, "")]
+        {
+            assert_eq!(received(&mut systemd, &at, seconds, leaves), expected, "after {seconds} s");
             assert_eq!(systemd.is_stop_timeout_imminent(Time::from_millis(seconds * 1000)), seconds == 1600);
         }
     }

@@ -18,6 +18,26 @@ pub fn pluralize(count: impl Into<u64>, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
+/// Joins names as in a sentence, such as "a, b and c". A long list is shortened.
+pub fn join_with_and(names: &[impl AsRef<str>]) -> String {
+    match names.split_last() {
+        Some((last, rest)) if (1..MAX_NAMES).contains(&rest.len()) => {
+            format!("{} and {}", join_abbreviated(rest), last.as_ref())
+        }
+        _ => join_abbreviated(names),
+    }
+}
+
+/// Formats a duration in the largest suitable unit.
+pub fn format_age(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
 /// Returns a key for natural sort order, in which numbers within a name are compared by value.
 pub fn natural_sort_key(name: &str) -> Vec<(u64, String)> {
     let mut parts = vec![(0_u64, String::new())];

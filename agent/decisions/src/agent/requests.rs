@@ -1,5 +1,7 @@
 //! Handles operator requests: commands that arrive locally or through another host, reloads and restarts.
 
+mod stop;
+
 use std::time::Duration;
 
 use onemac_config::ClusterConfig;
@@ -39,6 +41,8 @@ pub(super) struct Requests {
     awake: Time,
     /// Whether a supervisor will eventually terminate this agent, regardless of operator commands.
     is_stopped: bool,
+    /// When a stop gives up waiting for open connections.
+    stop_deadline: Option<Time>,
 }
 
 impl Requests {
@@ -50,6 +54,7 @@ impl Requests {
             stepped: now,
             awake: Time::default(),
             is_stopped: false,
+            stop_deadline: None,
         }
     }
 
@@ -150,8 +155,9 @@ impl Agent {
         self.outputs.push_back(Output::Reply(asker, said));
     }
 
-    /// Sends the commands that are due.
+    /// Sends the commands that are due, and ends a stop that has waited for long enough.
     pub(super) fn send_commands(&mut self, now: Time) {
+        self.enforce_stop_timeout(now);
         if now >= self.requests.updates.1 {
             self.update_returned_hosts(now);
         }
@@ -166,13 +172,6 @@ impl Agent {
                 }
             });
         }
-    }
-
-    /// Starts a graceful leave. Set `by_supervisor` if a supervisor requested it and will kill this agent after a
-    /// timeout.
-    pub fn leave(&mut self, now: Time, by_supervisor: bool) {
-        self.requests.is_stopped |= by_supervisor;
-        self.handle(now, Input::Leave);
     }
 
     /// Loads a config file that [`crate::configs::Configs::admit`] has accepted. Returns a message for the

@@ -2,10 +2,12 @@
 
 use onemac_core::node::{Action, Change, Event, Input};
 use onemac_core::report::HostState;
+use onemac_core::time::Time;
 use onemac_decisions::agent::Output;
 
 use super::Driver;
 use super::activation::Ordered;
+use crate::daemon::stop_wait::StopWait;
 use crate::daemon::{run_files, slice_states};
 use crate::gossip::peer_message::PeerMessage;
 use crate::observe::conditions::ClientFault;
@@ -110,7 +112,10 @@ impl Driver {
         let (now, state) = (clock::now(), self.agent.state());
         self.transports.frame_watch.wake_if_silent(now);
         if self.housekeeping.systemd.due().is_some_and(|due| now >= due) {
-            let line = self.snapshot().status_line();
+            let line = match self.stop_wait(now) {
+                Some(wait) => wait.to_string(),
+                None => self.snapshot().status_line(),
+            };
             self.housekeeping.systemd.notify(
                 now,
                 line,
@@ -120,20 +125,44 @@ impl Driver {
         if self.housekeeping.tick(now, &self.context, &self.kernel, state == HostState::Serving) {
             self.transports.update_rejection_counts(now, &mut self.agent.frames);
             self.files.checkpoint.retry_write();
+            let wait = self.stop_wait(now);
+            self.housekeeping.wait_log.update(now, wait);
         }
     }
 
+    fn stop_wait(&self, now: Time) -> Option<StopWait> {
+        let (is_relaying, has_systemd) =
+            (self.relay.is_lingering(now), self.housekeeping.systemd.is_present());
+        StopWait::current(now, &self.agent, self.open_connections(), is_relaying, has_systemd)
+    }
+
+    /// Counts the connections of clients that have moved to other hosts, as of the last conntrack scan.
+    fn open_connections(&self) -> u32 {
+        let moving = self.agent.moving_slices();
+        let found = self.connections.scanner.living.iter().flatten();
+        found
+            .filter(|((service, slice), _)| {
+                moving.get(service).is_some_and(|slices| slices.contains_key(slice))
+            })
+            .map(|(_, connections)| connections.count)
+            .sum()
+    }
+
     /// Returns whether the agent has left the cluster, or must exit before systemd kills it.
-    pub(super) fn should_exit(&self) -> bool {
-        let state =
-            if self.relay.is_lingering(clock::now()) { HostState::Leaving } else { self.agent.state() };
-        let is_late =
-            state == HostState::Leaving && self.housekeeping.systemd.is_stop_timeout_imminent(clock::now());
+    pub(super) fn should_exit(&mut self) -> bool {
+        let now = clock::now();
+        let state = if self.relay.is_lingering(now) { HostState::Leaving } else { self.agent.state() };
+        let is_late = state == HostState::Leaving && self.housekeeping.systemd.is_stop_timeout_imminent(now);
         if is_late {
             tracing::warn!(
                 "exiting now because systemd's stop timeout is about to expire; the remaining connections will break"
             );
         }
-        is_late || state == HostState::Left && !self.activation.is_installing()
+        let is_forced = self.requests.exit_by.is_some_and(|deadline| now >= deadline);
+        let has_left = state == HostState::Left && !self.activation.is_installing();
+        if has_left && self.requests.exit_by.is_none() {
+            self.housekeeping.wait_log.finish(now, &self.agent);
+        }
+        is_late || is_forced || has_left
     }
 }

@@ -1,7 +1,10 @@
 //! Handles requests from operators (through the control socket or another host) and from other agents.
 
 use std::collections::HashMap;
+use std::ops::ControlFlow;
+use std::time::Duration;
 
+use onemac_core::time::Time;
 use onemac_decisions::agent::Requester;
 use onemac_decisions::refusal::CommandResult;
 
@@ -18,6 +21,8 @@ use crate::util::clock;
 
 /// Minimum protocol version that supports the directors' messages about real servers.
 const MIN_REAL_SERVER_PROTOCOL: u8 = 8;
+/// Time allowed after a second termination signal for telling the other hosts that this one has left.
+const FAREWELL: Duration = Duration::from_millis(500);
 
 /// Operator requests that are waiting for a reply.
 #[derive(Default)]
@@ -25,6 +30,8 @@ pub struct Requests {
     /// Reply channels of pending commands, keyed by the command ID that the agent assigned.
     commands: HashMap<u64, ReplySender>,
     pub restart: Restart,
+    /// When to exit at the latest, after a second termination signal.
+    pub exit_by: Option<Time>,
 }
 
 impl Driver {
@@ -96,11 +103,28 @@ impl Driver {
     /// Starts a graceful shutdown in response to a signal.
     pub(super) fn leave(&mut self) {
         let now = self.now();
-        self.housekeeping.systemd.stopping(now, self.context.config.timing.drain_timeout);
+        self.housekeeping.systemd.stopping(now, self.context.config.timing.stop_timeout());
         if let Some(cost) = quorum_loss_warning(&self.agent.configs, &self.agent.status(now)) {
             tracing::warn!("{}; to cancel the shutdown, run `onemac resume`; {}", cost.what, cost.advice);
         }
-        self.agent.leave(now, self.housekeeping.systemd.due().is_some());
+        self.agent.leave(now, self.housekeeping.systemd.is_present());
+    }
+
+    /// Handles a second termination signal. Returns `Break` if the agent must exit immediately.
+    ///
+    /// A host that only waits for its connections still leaves in order, so that the others do not report it as down.
+    pub(super) fn stop_now(&mut self) -> ControlFlow<()> {
+        if self.agent.own_claims().values().any(|slices| !slices.is_empty()) {
+            tracing::warn!(
+                "received a second termination signal; exiting before another host has taken over"
+            );
+            return ControlFlow::Break(());
+        }
+        tracing::info!("received a second termination signal; exiting without waiting any longer");
+        let now = self.now();
+        self.agent.end_stop_wait(now);
+        self.requests.exit_by.get_or_insert(now + FAREWELL);
+        ControlFlow::Continue(())
     }
 
     /// Sends all real server changes to the next host in the rotation.
