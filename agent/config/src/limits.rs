@@ -1,12 +1,15 @@
 //! Limits on the size of a configuration. They are far above the size of real clusters and only guard against mistakes
 //! and attacks.
 
-/// Maximum file size in bytes. This is enough for 256 hosts and 64 services with 256 servers each, with generous
-/// comments.
+/// Maximum file size in bytes. This is enough for 256 hosts and 64 services with 256 servers each.
 pub const MAX_TEXT_BYTES: usize = 1 << 20;
 /// Maximum number of YAML nodes after alias expansion, which stops alias bombs early.
 pub const MAX_NODES: usize = 100_000;
-/// Maximum nesting depth of lists and mappings. A valid config needs at most six levels.
+/// Maximum total length of all keys and values after alias expansion, in bytes.
+pub const MAX_EXPANDED_BYTES: usize = 4 << 20;
+/// Maximum number of errors that are listed for one file.
+pub const MAX_PROBLEMS: usize = 100;
+/// Maximum nesting depth of lists and mappings, also after alias expansion. A valid config needs at most six levels.
 pub const MAX_DEPTH: usize = 32;
 /// Maximum number of VIPs.
 pub const MAX_VIPS: usize = 64;

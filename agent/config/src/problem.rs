@@ -1,6 +1,9 @@
 //! Collects config errors during parsing and formats them for display.
 
+use std::collections::HashSet;
 use std::fmt;
+
+use crate::limits::MAX_PROBLEMS;
 
 /// A position in the file. The line and column are 1-based, and columns count characters. The width is the number of
 /// characters spanned on that line, or 0 if the position refers to the whole file.
@@ -131,34 +134,44 @@ impl Draft {
 
 /// Collects problems.
 #[derive(Default)]
-pub(crate) struct Sink(Vec<Draft>);
+pub(crate) struct Sink {
+    drafts: Vec<Draft>,
+    positions: HashSet<Pos>,
+}
 
 impl Sink {
     /// Records a problem and returns it, so that the caller can add the expected value and a hint.
     pub(crate) fn report(&mut self, at: Pos, what: impl Into<String>) -> &mut Draft {
-        let i = self.0.len();
-        self.0.push(Draft { at, what: what.into(), expected: None, hint: None });
-        &mut self.0[i]
+        let i = self.drafts.len();
+        self.positions.insert(at);
+        self.drafts.push(Draft { at, what: what.into(), expected: None, hint: None });
+        &mut self.drafts[i]
     }
 
     /// Whether a problem has been reported at exactly this position.
     pub(crate) fn has(&self, at: Pos) -> bool {
-        self.0.iter().any(|draft| draft.at == at)
+        self.positions.contains(&at)
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.0.len()
+        self.drafts.len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.drafts.is_empty()
     }
 
     /// Returns the problems in file order. A problem that is repeated through a YAML alias is listed only once.
     pub(crate) fn into_problems(self, file: &str, text: &str) -> Problems {
-        let mut drafts = self.0;
+        let mut drafts = self.drafts;
         drafts.sort_by_key(|draft| (draft.at.line, draft.at.column));
         drafts.dedup();
+        if drafts.len() > MAX_PROBLEMS + 1 {
+            let what = format!("{} more errors are not listed", drafts.len() - MAX_PROBLEMS);
+            let at = Pos { width: 0, ..drafts[MAX_PROBLEMS].at };
+            drafts.truncate(MAX_PROBLEMS);
+            drafts.push(Draft { at, what, expected: None, hint: None });
+        }
         if drafts.is_empty() {
             // This only happens if a reader failed without reporting why. Report that rather than accept the config.
             drafts.push(Draft {

@@ -1,13 +1,13 @@
 //! Converts text to a tree of nodes with positions.
 //!
-//! The parser limits the nesting depth and key length. This module limits the size of the text and the number of nodes
-//! after alias expansion.
+//! The parser limits the nesting depth and key length. This module limits the size of the text, and the nodes, bytes
+//! and depth after alias expansion.
 
 use std::collections::HashMap;
 
 use serde_yaml::granit_parser::{Event, Options, Parser, ScalarStyle, Span, StructureStyle};
 
-use crate::limits::{MAX_DEPTH, MAX_NODES, MAX_TEXT_BYTES};
+use crate::limits::{MAX_DEPTH, MAX_EXPANDED_BYTES, MAX_NODES, MAX_TEXT_BYTES};
 use crate::problem::{Pos, Sink, quote_value};
 use crate::syntax;
 
@@ -93,8 +93,9 @@ impl Open {
 #[derive(Default)]
 struct Builder {
     open: Vec<Open>,
-    anchors: HashMap<usize, (Node, usize)>,
+    anchors: HashMap<usize, (Node, Size)>,
     nodes: usize,
+    bytes: usize,
     root: Option<Node>,
 }
 
@@ -104,7 +105,7 @@ impl Builder {
         self.open.iter().find(|open| open.style == StructureStyle::Flow).map(|open| open.node.at)
     }
 
-    /// Processes one parser event. Returns `None` if parsing must stop, for example because the node limit is exceeded.
+    /// Processes one parser event. Returns `None` if parsing must stop, for example because a limit is exceeded.
     fn take(&mut self, event: Event<'_>, span: Span, sink: &mut Sink) -> Option<()> {
         let at = position(span);
         if let Event::Scalar(_, _, _, Some(tag))
@@ -118,16 +119,16 @@ impl Builder {
         }
         match event {
             Event::Scalar(text, style, anchor, _) => {
-                let value = scalar(text.into_owned(), style);
-                self.spend(1, at, sink)?;
-                self.place(Node { at, value }, anchor, sink)?;
+                let node = Node { at, value: scalar(text.into_owned(), style) };
+                self.spend(Size::of(&node), at, sink)?;
+                self.place(node, anchor, sink)?;
             }
             Event::SequenceStart(style, anchor, _) => {
-                self.spend(1, at, sink)?;
+                self.spend(Size::EMPTY, at, sink)?;
                 self.open.push(Open::new(at, Value::List(Vec::new()), anchor, style));
             }
             Event::MappingStart(style, anchor, _) => {
-                self.spend(1, at, sink)?;
+                self.spend(Size::EMPTY, at, sink)?;
                 self.open.push(Open::new(at, Value::Mapping(Vec::new()), anchor, style));
             }
             Event::SequenceEnd | Event::MappingEnd => {
@@ -136,35 +137,43 @@ impl Builder {
                 }
             }
             Event::Alias(anchor) => {
-                let Some((node, size)) = self.anchors.get(&anchor) else {
+                let Some(&(_, size)) = self.anchors.get(&anchor) else {
                     sink.report(at, "this alias refers to the value that contains it")
                         .expected("an alias of a value that ends before it");
                     return None;
                 };
-                let (node, size) = (Node { at, value: node.value.clone() }, *size);
                 self.spend(size, at, sink)?;
-                self.place(node, 0, sink)?;
+                let value = self.anchors.get(&anchor)?.0.value.clone();
+                self.place(Node { at, value }, 0, sink)?;
             }
             _ => {}
         }
         Some(())
     }
 
-    fn spend(&mut self, nodes: usize, at: Pos, sink: &mut Sink) -> Option<()> {
-        self.nodes = self.nodes.saturating_add(nodes);
-        if self.nodes > MAX_NODES {
-            sink.report(at, format!("the file has more than {MAX_NODES} values once aliases are expanded"))
-                .expected("a configuration of reasonable size");
-            return None;
-        }
-        Some(())
+    /// Counts a value against the limits, before it is copied.
+    fn spend(&mut self, size: Size, at: Pos, sink: &mut Sink) -> Option<()> {
+        self.nodes += size.nodes;
+        self.bytes += size.bytes;
+        let excess = if self.nodes > MAX_NODES {
+            format!("has more than {MAX_NODES} values")
+        } else if self.bytes > MAX_EXPANDED_BYTES {
+            format!("is larger than {} MiB", MAX_EXPANDED_BYTES >> 20)
+        } else if size.depth > 0 && self.open.len() + size.depth > MAX_DEPTH {
+            format!("is nested more than {MAX_DEPTH} levels deep")
+        } else {
+            return Some(());
+        };
+        sink.report(at, format!("the file {excess} once aliases are expanded"))
+            .expected("a configuration of reasonable size");
+        None
     }
 
-    /// Adds a finished node to its parent. The copy stored for an anchor counts towards the node limit too, because
+    /// Adds a finished node to its parent. The copy stored for an anchor counts towards the limits too, because
     /// nested anchors store nested copies.
     fn place(&mut self, node: Node, anchor: usize, sink: &mut Sink) -> Option<()> {
         if anchor != 0 {
-            let size = size(&node);
+            let size = Size::of(&node);
             self.spend(size, node.at, sink)?;
             self.anchors.insert(anchor, (node.clone(), size));
         }
@@ -184,11 +193,32 @@ impl Builder {
     }
 }
 
-fn size(node: &Node) -> usize {
-    1 + match &node.value {
-        Value::Null | Value::Scalar { .. } => 0,
-        Value::List(items) => items.iter().map(size).sum(),
-        Value::Mapping(entries) => entries.iter().map(|(key, value)| size(key) + size(value)).sum(),
+/// What a value contributes to the limits.
+#[derive(Clone, Copy)]
+struct Size {
+    nodes: usize,
+    bytes: usize,
+    /// Levels of values below this one.
+    depth: usize,
+}
+
+impl Size {
+    const EMPTY: Self = Self { nodes: 1, bytes: 0, depth: 0 };
+
+    fn of(node: &Node) -> Self {
+        match &node.value {
+            Value::Null => Self::EMPTY,
+            Value::Scalar { text, .. } => Self { bytes: text.len(), ..Self::EMPTY },
+            Value::List(items) => items.iter().fold(Self::EMPTY, Self::with_child),
+            Value::Mapping(entries) => {
+                entries.iter().flat_map(|(key, value)| [key, value]).fold(Self::EMPTY, Self::with_child)
+            }
+        }
+    }
+
+    fn with_child(self, child: &Node) -> Self {
+        let Self { nodes, bytes, depth } = Self::of(child);
+        Self { nodes: self.nodes + nodes, bytes: self.bytes + bytes, depth: self.depth.max(depth + 1) }
     }
 }
 
