@@ -6,19 +6,22 @@
 //! written on its own line. That line is kept after the old secret is removed, because hosts with different seeds would
 //! map clients to different slices.
 
-use std::fs::{self, File};
-use std::io::{ErrorKind, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::fs::File;
+use std::io::{ErrorKind, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 pub use onemac_decisions::auth::{Key, SecretId};
 
 use super::secret_mode;
+use crate::storage::durable::{self, OwnerNotKept};
 use crate::util::error::Result;
 use crate::util::random;
 
 const ADD: &str = "onemac keygen --add";
 const DROP: &str = "onemac keygen --drop";
+/// Maximum size of a secret file, which has three lines plus comments.
+const MAX_FILE_KIB: u64 = 64;
 
 /// A 32-byte shared secret. It is never printed.
 #[derive(Clone, PartialEq, Eq)]
@@ -119,7 +122,7 @@ impl Secrets {
     pub fn load(path: &Path) -> Result<Self> {
         let shown = path.display();
         let opened = File::open(path).and_then(|file| file.metadata().map(|metadata| (file, metadata)));
-        let (mut file, metadata) = opened.map_err(|e| {
+        let (file, metadata) = opened.map_err(|e| {
             let advice = match e.kind() {
                 ErrorKind::PermissionDenied => {
                     "run this command as root, and make root the file's owner (`chown root:root FILE`)"
@@ -140,8 +143,15 @@ impl Secrets {
                  consider rotating the secret"
             ));
         }
-        let mut text = String::new();
-        file.read_to_string(&mut text).map_err(|e| usage!("cannot read the secret file {shown}: {e}"))?;
+        let (mut bytes, limit) = (Vec::new(), MAX_FILE_KIB << 10);
+        let length = file.take(limit + 1).read_to_end(&mut bytes);
+        if length.map_err(|e| usage!("cannot read the secret file {shown}: {e}"))? as u64 > limit {
+            return Err(usage!(
+                "the secret file {shown} is larger than {MAX_FILE_KIB} KiB; set `secret_file` to the file created by \
+                 `onemac keygen`"
+            ));
+        }
+        let text = String::from_utf8_lossy(&bytes);
         Self::parse(&text).map_err(|why| usage!("invalid secret file {shown}: {why}"))
     }
 
@@ -205,32 +215,9 @@ impl Secrets {
         text
     }
 
-    /// Atomically replaces the file, or its target if it is a symlink. The new file keeps the same owner and is
-    /// readable only by that owner.
-    pub fn replace(&self, path: &Path) -> Result<()> {
-        let cannot = |e| failed!("cannot write {}: {e}", path.display());
-        let path = &path.canonicalize().map_err(cannot)?;
-        let mut name = path.file_name().unwrap_or_default().to_owned();
-        name.push(".new");
-        let new = path.with_file_name(name);
-        let owner = fs::metadata(path).map_err(cannot)?;
-        // A file left over from a failed attempt may have different permissions.
-        let _ = fs::remove_file(&new);
-        let write = || {
-            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new)?;
-            fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
-            file.write_all(self.to_text().as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&new, path)
-        };
-        write().map_err(|error| {
-            let _ = fs::remove_file(&new);
-            cannot(error)
-        })?;
-        // Sync the directory so that the rename survives a power failure. Errors are ignored because the file is
-        // already in place.
-        let _ = path.parent().map(|directory| File::open(directory)?.sync_all());
-        Ok(())
+    /// Replaces the file, or its target if it is a symlink, and keeps its mode and owner.
+    pub fn replace(&self, path: &Path) -> Result<Option<OwnerNotKept>> {
+        durable::replace(path, self.to_text().as_bytes()).map_err(cannot!("write {}", path.display()))
     }
 }
 
@@ -310,26 +297,12 @@ mod tests {
     }
 
     #[test]
-    fn replace_writes_owner_only_file() {
-        let path = tempfile::tempdir().unwrap();
-        let path = path.path().join("file");
-        fs::write(&path, "old").unwrap();
-        Secrets::from_secret(secret(1)).replace(&path).unwrap();
-        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
-        assert!(Secrets::load(&path).unwrap() == Secrets::from_secret(secret(1)));
-    }
-
-    #[test]
-    fn replace_keeps_symlink_and_cleans_up_on_failure() {
-        let directory = tempfile::tempdir().unwrap();
-        let directory = directory.path();
-        let [file, link, kept] = ["file", "link", "kept"].map(|name| directory.join(name));
-        fs::create_dir_all(&kept).unwrap();
-        fs::write(&file, "old").unwrap();
-        std::os::unix::fs::symlink("file", &link).unwrap();
-        Secrets::from_secret(secret(1)).replace(&link).unwrap();
-        assert!(link.is_symlink() && Secrets::load(&file).unwrap() == Secrets::from_secret(secret(1)));
-        assert!(Secrets::from_secret(secret(1)).replace(&kept).is_err(), "a directory");
-        assert_eq!(fs::read_dir(directory).unwrap().count(), 3);
+    fn rejects_oversized_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let secrets = Secrets::from_secret(secret(1));
+        secrets.replace(file.path()).unwrap();
+        assert!(Secrets::load(file.path()).unwrap() == secrets);
+        File::options().write(true).open(file.path()).unwrap().set_len(1 << 30).unwrap();
+        assert!(Secrets::load(file.path()).err().unwrap().to_string().contains("larger than 64 KiB"));
     }
 }

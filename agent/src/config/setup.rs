@@ -24,7 +24,12 @@ const CONFIG_MAX: u64 = 16 << 20;
 /// Reads and validates the configuration in `file`. Every command except `check` uses this, so they all accept the same
 /// files.
 pub fn load_config(file: &Path) -> Result<ClusterConfig> {
-    let config = read_config(file)?;
+    load_config_text(file, &read_text(file)?)
+}
+
+/// Validates `text` as [`load_config`] would if `file` contained it.
+pub fn load_config_text(file: &Path, text: &str) -> Result<ClusterConfig> {
+    let config = parse(file, text)?;
     let idle = config.ineffective_keys();
     let idle: Vec<String> = idle.iter().map(|idle| format!("{}: {idle}", file.display())).collect();
     if idle.is_empty() { Ok(config) } else { Err(Failure::File(idle.join("\n"))) }
@@ -33,12 +38,25 @@ pub fn load_config(file: &Path) -> Result<ClusterConfig> {
 /// Reads and validates a configuration for `check`, which also accepts and reports keys that the agent does not support
 /// yet.
 pub fn read_config(file: &Path) -> Result<ClusterConfig> {
-    let bytes = read_at_most(file, CONFIG_MAX)
-        .map_err(|e| usage!("cannot read the config file {}: {e}", file.display()))?;
-    let name = file.display().to_string();
-    let text = onemac_config::decode(&name, bytes).map_err(|e| Failure::File(e.to_string()))?;
-    let config = onemac_config::parse(&name, &text).map_err(|e| Failure::File(e.to_string()))?;
+    parse(file, &read_text(file)?)
+}
+
+fn parse(file: &Path, text: &str) -> Result<ClusterConfig> {
+    let config =
+        onemac_config::parse(&file.display().to_string(), text).map_err(|e| Failure::File(e.to_string()))?;
     instance::check_ipvs_allowed(&config).map(|()| config)
+}
+
+/// Reads and decodes a config file.
+pub fn read_text(file: &Path) -> Result<String> {
+    let bytes =
+        read_bytes(file).map_err(|e| usage!("cannot read the config file {}: {e}", file.display()))?;
+    onemac_config::decode(&file.display().to_string(), bytes).map_err(|e| Failure::File(e.to_string()))
+}
+
+/// Reads a config file, unless it is far too large to be one.
+pub fn read_bytes(file: &Path) -> io::Result<Vec<u8>> {
+    read_at_most(file, CONFIG_MAX)
 }
 
 /// Reads a file of at most `max` bytes. Larger files are rejected without being read, because the agent's memory is

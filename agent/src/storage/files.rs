@@ -1,8 +1,8 @@
 //! Helpers for reading and writing small files in the run directory.
 
 use std::fs;
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
@@ -10,11 +10,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::util::error::Result;
 
-/// Replaces a file atomically, so that no reader sees partial contents, even after a crash.
+/// Replaces a file atomically, so that no reader sees partial contents, even if the agent crashes. Only its owner can read
+/// it, because some of these files hold the configuration. It is not synced: see [`super::durable`] for files that must
+/// outlast a boot.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
+    let opened = fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&new);
+    let written = opened.and_then(|mut file| file.write_all(bytes));
     // Remove the temporary file on failure, since a partial file would keep a full disk full.
-    fs::write(&new, bytes).and_then(|()| fs::rename(&new, path)).inspect_err(|_| drop(fs::remove_file(&new)))
+    written.and_then(|()| fs::rename(&new, path)).inspect_err(|_| drop(fs::remove_file(&new)))
 }
 
 /// Atomically writes a value to a file as JSON.

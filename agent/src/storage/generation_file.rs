@@ -2,7 +2,7 @@
 //!
 //! It is not a config key because an earlier release must still read the config after a rollback.
 
-use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use onemac_decisions::configs::{Applied, HashedConfig, History, SavedState};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::storage::files;
+use crate::config::setup;
+use crate::storage::{durable, files};
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Contents {
@@ -38,7 +39,7 @@ impl GenerationFile {
         let is_writable = path.parent().is_some_and(|dir| access(dir, AccessFlags::W_OK).is_ok());
         kept.history = is_writable.then_some(stored.history);
         if kept.applied == Applied::default() {
-            let text = fs::read_to_string(config).unwrap_or_default();
+            let text = setup::read_text(config).unwrap_or_default();
             let is_in_force = onemac_config::parse("", &text).is_ok_and(|it| it == *in_force.config);
             if is_in_force {
                 kept.applied = stored.applied.clone().with_text(text, in_force);
@@ -60,9 +61,8 @@ impl GenerationFile {
         tokio::task::spawn_blocking(move || {
             let _writing = writing.lock();
             let contents = wanted.lock().clone();
-            if let Err(error) =
-                files::write(&path, &contents).and_then(|()| fs::File::open(&path)?.sync_all())
-            {
+            let json = serde_json::to_vec(&contents).map_err(io::Error::from);
+            if let Err(error) = json.and_then(|json| durable::replace(&path, &json)) {
                 tracing::warn!(
                     "cannot write {}: {error}; after a reboot, a host with an older config may be preferred to this one",
                     path.display()

@@ -2,6 +2,7 @@
 
 pub mod applied;
 pub mod checkpoint;
+pub mod durable;
 pub mod files;
 pub mod generation_file;
 pub mod kernel_objects;

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use crate::config::secret::{Secret, Secrets};
+use crate::storage::durable;
 use crate::util::error::Result;
-use crate::util::new_file;
 
 /// Generates a secret for a new cluster, and writes it to a new file or prints it.
 pub fn create(file: Option<&Path>) -> Result<()> {
@@ -13,7 +13,7 @@ pub fn create(file: Option<&Path>) -> Result<()> {
         print!("{text}");
         return Ok(());
     };
-    new_file::create(file, &text, 0o600).map_err(|e| match e.kind() {
+    durable::create(file, text.as_bytes(), 0o600).map_err(|e| match e.kind() {
         std::io::ErrorKind::AlreadyExists => failed!(
             "{0} already exists and was not overwritten; to rotate a cluster's secret, run `onemac keygen --add {0}`",
             file.display()
@@ -32,7 +32,7 @@ pub fn add(file: &Path) -> Result<()> {
              once `onemac status` shows that all hosts use the new one"
         ));
     };
-    after.replace(file)?;
+    save(&after, file)?;
     if let [new, old] = after.ids()[..] {
         println!(
             "{shown} now contains the new secret {new} and the old secret {old}.\nNext, copy it to every host (mode 0600) \
@@ -52,12 +52,19 @@ pub fn drop(file: &Path) -> Result<()> {
             "{shown} contains only one secret, so there is nothing to drop; start a rotation with `onemac keygen --add {shown}`"
         ));
     };
-    after.replace(file)?;
+    save(&after, file)?;
     if let [new, old] = before.ids()[..] {
         println!(
             "{shown} now contains only secret {new}; the old secret {old} was removed.\nNext, copy it to every host (mode \
              0600) and run `onemac reload` on each, in any order."
         );
+    }
+    Ok(())
+}
+
+fn save(secrets: &Secrets, file: &Path) -> Result<()> {
+    if let Some(warning) = secrets.replace(file)? {
+        eprintln!("onemac: {warning}");
     }
     Ok(())
 }
