@@ -50,12 +50,23 @@ pub enum AdminCommand {
         #[serde(rename = "definition")]
         config: String,
     },
+    // Hosts with protocol version 9 or older do not support the variants below.
+    /// Like `Drain`, but the drain also outlasts a reboot.
+    #[serde(rename = "persistent_drain")]
+    PersistentDrain {
+        /// The service, or `None` for all services.
+        service: Option<String>,
+    },
 }
+
+/// The first protocol version that supports [`AdminCommand::PersistentDrain`].
+const PERSISTENT_DRAIN_PROTOCOL: u8 = 10;
 
 impl fmt::Display for AdminCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (what, service) = match self {
             AdminCommand::Drain { service } => ("drain", service),
+            AdminCommand::PersistentDrain { service } => ("drain --persist", service),
             AdminCommand::Resume { service } => ("resume", service),
             AdminCommand::Weight { weight } => return write!(f, "weight {weight}"),
             AdminCommand::Apply { .. } => return f.write_str("apply a configuration"),
@@ -107,14 +118,21 @@ pub(crate) fn target(
             "cannot send the command to {host} because it is down or unreachable; other hosts are serving its clients"
         )));
     }
+    let is_persistent = matches!(command, AdminCommand::PersistentDrain { .. });
+    if is_persistent && host != me && node.protocol_version(host) < PERSISTENT_DRAIN_PROTOCOL {
+        return Err(Refusal::Failed(format!(
+            "{host} runs an older release, which cannot keep a drain across a reboot, so it was not drained; upgrade it \
+             first, or drain it without --persist"
+        )));
+    }
     Ok(host.into())
 }
 
 fn check_service(configs: &Configs, command: &AdminCommand) -> Result<(), String> {
     match command {
-        AdminCommand::Drain { service: Some(name) } | AdminCommand::Resume { service: Some(name) } => {
-            core_config::check_service(configs.active(), name)
-        }
+        AdminCommand::Drain { service: Some(name) }
+        | AdminCommand::PersistentDrain { service: Some(name) }
+        | AdminCommand::Resume { service: Some(name) } => core_config::check_service(configs.active(), name),
         _ => Ok(()),
     }
 }
@@ -132,13 +150,13 @@ pub(crate) fn execute(
     let me = configs.me.name.clone();
     let of = |service: &Option<String>| service.clone().unwrap_or_else(|| "all services".into());
     Ok(match command {
-        AdminCommand::Drain { service } => {
+        AdminCommand::Drain { service } | AdminCommand::PersistentDrain { service } => {
             let name = service.as_deref();
-            let nobodys = ensure_other_host_serves(configs, node, now, name)?;
+            let unserved = ensure_other_host_serves(configs, node, now, name)?;
             let along = describe_linked_services(configs, name) + &describe_broken_sessions(configs, name);
-            let said =
-                format!("{me} is drained ({}) and accepts no new connections{nobodys}{along}", of(&service));
-            Effect::Core(Input::Drain { service }, said)
+            let reply =
+                format!("{me} is drained ({}) and accepts no new connections{unserved}{along}", of(&service));
+            Effect::Core(Input::Drain { service }, reply)
         }
         AdminCommand::Resume { service } => {
             configs.ensure_member()?;
@@ -148,8 +166,8 @@ pub(crate) fn execute(
                 }
                 _ => String::new(),
             };
-            let said = format!("{me} is back in service ({}){weightless}", of(&service));
-            Effect::Core(Input::Resume { service }, said)
+            let reply = format!("{me} is back in service ({}){weightless}", of(&service));
+            Effect::Core(Input::Resume { service }, reply)
         }
         AdminCommand::Weight { weight } if weight > 100 => {
             return Err(format!("the weight must be from 0 to 100, not {weight}"));
@@ -168,7 +186,12 @@ pub(crate) fn execute(
             configs.admit_text(node, &config, force, is_own)?;
             Effect::Edit(Edit::Replace(config))
         }
-        AdminCommand::Rollback { config } => Effect::Edit(Edit::Rollback(config)),
+        AdminCommand::Rollback { config } => {
+            if !is_own {
+                configs.ensure_accepts_apply()?;
+            }
+            Effect::Edit(Edit::Rollback(config))
+        }
     })
 }
 
@@ -246,7 +269,8 @@ fn ensure_other_host_serves(
             alone.push(name);
             continue;
         }
-        let is_well = |h: &HostStatus| !h.report.no_delivery && !h.report.health_failures.contains_key(&name);
+        let is_healthy =
+            |h: &HostStatus| !h.report.no_delivery && !h.report.health_failures.contains_key(&name);
         let serves = |h: &HostStatus| h.report.state.is_serving() && !h.report.drained.contains(&name);
         let would = |h: &&&HostStatus| h.name != *me && h.alive && h.report.weight > 0 && serves(h);
         let others: Vec<&HostStatus> = able.iter().filter(would).copied().collect();
@@ -256,7 +280,7 @@ fn ensure_other_host_serves(
             ));
         }
         // If no host is healthy, all hosts serve.
-        if is_well(here) && !others.iter().any(|h| is_well(h)) {
+        if is_healthy(here) && !others.iter().any(|h| is_healthy(h)) {
             let others: Vec<&str> = others.iter().map(|h| h.name.as_str()).collect();
             return Err(format!(
                 "no other host can serve {name}: VIP traffic does not reach {others}, or the service is unhealthy there; \

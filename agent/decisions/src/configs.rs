@@ -7,6 +7,7 @@ mod changes;
 mod history;
 mod id_scheme;
 mod keys;
+mod local_access;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -61,6 +62,8 @@ pub struct Configs {
     staged: Option<HashedConfig>,
     naming: IdScheme,
     pub(crate) saved: SavedState,
+    /// What `saved.applied` was before the last `onemac apply`, which may yet fail.
+    applied_before: Applied,
 }
 
 impl Configs {
@@ -74,7 +77,17 @@ impl Configs {
     ) -> Self {
         saved.history = saved.history.map(|history| history.resume_with(&active));
         let (interface, naming) = (me.interface.clone(), IdScheme::resume(saved.name, &active));
-        let mut configs = Configs { me, interface, file, hash_key, active, staged: None, naming, saved };
+        let mut configs = Configs {
+            me,
+            interface,
+            file,
+            hash_key,
+            active,
+            staged: None,
+            naming,
+            saved,
+            applied_before: Applied::default(),
+        };
         configs.prune_configured_hosts();
         configs
     }
@@ -82,6 +95,11 @@ impl Configs {
     /// Returns the active config.
     pub fn active(&self) -> &ClusterConfig {
         &self.active.config
+    }
+
+    /// Returns the config that was loaded last, which is either staged or active.
+    pub fn loaded(&self) -> &ClusterConfig {
+        &self.staged.as_ref().unwrap_or(&self.active).config
     }
 
     /// Returns the active config with its digests.
@@ -146,24 +164,24 @@ impl Configs {
         }
     }
 
-    /// Rejects a config that a running agent cannot load. Unless `meant` is set, it also rejects one that would leave
+    /// Rejects a config that a running agent cannot load. Unless `force` is set, it also rejects one that would leave
     /// clients without a host.
-    pub fn admit(&self, node: &Node, new: &ClusterConfig, meant: bool) -> Result<(), Refusal> {
-        let (in_force, me) = (self.active(), self.me.name.as_str());
+    pub fn admit(&self, node: &Node, new: &ClusterConfig, force: bool) -> Result<(), Refusal> {
+        let (active, me) = (self.active(), self.me.name.as_str());
         let in_file = |why| format!("{}: {why}", self.file);
         let by_ours =
             |host: &str| node.live_report(host).is_some_and(|report| report.config == node.config());
-        admission::ensure_reloadable(in_force, new, (me, &self.interface), by_ours)
+        admission::ensure_reloadable(active, new, (me, &self.interface), by_ours)
             .map_err(in_file)
             .map_err(Refusal::Usage)?;
-        if meant {
+        if force {
             return Ok(());
         }
         let runs = |host: &str| host == me || node.is_host_running(host);
         // A host that is leaving because it was removed stays if the new config lists it again.
-        let was_taken_out = |host: &str| in_force.host(host).is_none() && node.is_peer_alive(host);
-        admission::ensure_served(in_force, new, |host| runs(host) || was_taken_out(host))
-            .and_then(|()| admission::ensure_majority(in_force, new, runs))
+        let was_taken_out = |host: &str| active.host(host).is_none() && node.is_peer_alive(host);
+        admission::ensure_served(active, new, |host| runs(host) || was_taken_out(host))
+            .and_then(|()| admission::ensure_majority(active, new, runs))
             .map_err(|why| Refusal::Failed(in_file(why)))
     }
 
@@ -173,29 +191,47 @@ impl Configs {
         &mut self,
         node: &Node,
         text: &str,
-        meant: bool,
+        force: bool,
         is_own: bool,
     ) -> Result<(), String> {
+        if !is_own {
+            self.ensure_accepts_apply()?;
+        }
         let new = onemac_config::parse(&self.file, text).map_err(|problems| problems.to_string())?;
         if !is_own {
             self.admit_from_peer(&new)?;
         }
-        self.admit(node, &new, meant).map_err(|why| why.to_string())?;
+        self.admit(node, &new, force).map_err(|why| why.to_string())?;
         let new = HashedConfig::new(new, &self.hash_key);
+        if self.saved.applied.text != text {
+            self.applied_before = self.saved.applied.clone();
+        }
         self.saved.applied.replace(node, &self.me.name, &self.active, (text, &new));
         Ok(())
     }
 
+    /// Records that applying `text` has failed or was rolled back, so that offline hosts still get the config before it.
+    pub fn forget_applied(&mut self, text: &str) {
+        if self.saved.applied.text == text && !self.saved.applied.is_for(&self.active) {
+            self.saved.applied = std::mem::take(&mut self.applied_before);
+        }
+    }
+
     /// Rejects a config that another host must not impose on this one, whether through `onemac apply` or its rollback.
     pub fn admit_from_peer(&self, new: &ClusterConfig) -> Result<(), String> {
-        if !self.me.accept_apply {
-            return Err(format!(
-                "{} has `accept_apply: false`, so it accepts no configuration from other hosts: copy the file to it and run `onemac \
-                 reload` there",
-                self.me.name
-            ));
+        local_access::ensure_nothing_new(self.active(), new)
+    }
+
+    /// Returns an error if this host takes no config from other hosts. Check this before parsing one.
+    pub(crate) fn ensure_accepts_apply(&self) -> Result<(), String> {
+        if self.me.accept_apply {
+            return Ok(());
         }
-        admission::ensure_no_new_commands(self.active(), new)
+        Err(format!(
+            "{} has `accept_apply: false`, so it accepts no configuration from other hosts; copy the file to every host and \
+             run `onemac reload` on each",
+            self.me.name
+        ))
     }
 
     /// Returns the hosts that have come back and need the applied config.

@@ -298,7 +298,7 @@ mod tests {
         ] {
             let before = changes.clone();
             let refused = changes.run_command("a", &web, server, command).map_err(|refusal| match refusal {
-                Refusal::Failed(_) => 1,
+                Refusal::Failed(_) | Refusal::Unconfirmed(_) => 1,
                 Refusal::Usage(_) => 2,
             });
             assert_eq!(refused.err(), Some(code), "{server} {command:?}");

@@ -138,6 +138,11 @@ impl Table {
         Ok(all)
     }
 
+    /// Returns whether the table has entries that this agent owns.
+    pub fn has_entries(&self) -> bool {
+        matches!(&*self.state.lock(), State::On(engine) if !engine.managed.own.value.is_empty())
+    }
+
     /// Permanently removes everything that this or an earlier agent has created.
     pub fn shutdown(&self) -> Result<()> {
         match std::mem::replace(&mut *self.state.lock(), State::ShutDown) {

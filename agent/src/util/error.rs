@@ -25,6 +25,9 @@ pub enum Failure {
     /// The operation failed (exit code 1).
     #[error("{0}")]
     Failed(String),
+    /// A command was sent but not confirmed, so it may have taken effect or may still do so (exit code 1).
+    #[error("{0}")]
+    Unconfirmed(String),
     /// The operation failed, and the reason was already printed to standard output (exit code 1).
     #[error("see standard output")]
     AlreadyReported,
@@ -42,7 +45,7 @@ pub enum Failure {
 impl Failure {
     pub fn code(&self) -> u8 {
         match self {
-            Failure::Failed(_) | Failure::AlreadyReported => 1,
+            Failure::Failed(_) | Failure::Unconfirmed(_) | Failure::AlreadyReported => 1,
             Failure::Usage(_) | Failure::File(_) => 2,
             Failure::NoAgent(_) => 3,
         }
@@ -69,6 +72,7 @@ impl From<Refusal> for Failure {
         match refusal {
             Refusal::Failed(why) => Failure::Failed(why),
             Refusal::Usage(why) => Failure::Usage(why),
+            Refusal::Unconfirmed(why) => Failure::Unconfirmed(why),
         }
     }
 }

@@ -1,18 +1,18 @@
 //! Validates the changes that a new config may make while the cluster is running.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use onemac_config::{CheckKind, ClusterConfig, Mode};
+use onemac_config::{ClusterConfig, Mode};
 
 use crate::core_config::{affinity, services};
 
 /// Returns an error if a service that is currently served would be left without a running host.
 pub fn ensure_served(
-    in_force: &ClusterConfig,
+    active: &ClusterConfig,
     new: &ClusterConfig,
     runs: impl Fn(&str) -> bool,
 ) -> Result<(), String> {
-    let before = unserved(in_force, &runs);
+    let before = unserved(active, &runs);
     let lost = unserved(new, &runs).into_iter().find(|(service, _)| !before.contains_key(service));
     let Some((service, hosts)) = lost else { return Ok(()) };
     Err(format!(
@@ -27,11 +27,11 @@ pub fn ensure_served(
 /// The other hosts may be running behind a network partition, where they would also have a majority. Two-host clusters
 /// are exempt, because one host of a pair can decide alone anyway.
 pub fn ensure_majority(
-    in_force: &ClusterConfig,
+    active: &ClusterConfig,
     new: &ClusterConfig,
     runs: impl Fn(&str) -> bool,
 ) -> Result<(), String> {
-    let (before, after) = (hosts(in_force), hosts(new));
+    let (before, after) = (hosts(active), hosts(new));
     let running: Vec<&str> = before.iter().copied().filter(|host| runs(host)).collect();
     if !makes_majority(&before, &after, &running) {
         return Ok(());
@@ -77,12 +77,12 @@ fn unserved(config: &ClusterConfig, runs: impl Fn(&str) -> bool) -> BTreeMap<Str
 /// returns whether another host is running with the active config. Hosts that are not may come back with a different
 /// address.
 pub fn ensure_reloadable(
-    in_force: &ClusterConfig,
+    active: &ClusterConfig,
     new: &ClusterConfig,
     (me, device): (&str, &str),
     runs: impl Fn(&str) -> bool,
 ) -> Result<(), String> {
-    let mut before = in_force.clone();
+    let mut before = active.clone();
     for known in &mut before.hosts {
         let successor = new.hosts.iter().find(|new| new.gossip == known.gossip && new.name != known.name);
         if let Some(successor) = successor.filter(|_| runs(&known.name)) {
@@ -111,7 +111,7 @@ pub fn ensure_reloadable(
             "the new file would change the cluster MAC, which is not possible while the cluster is running; nothing was \
              changed. To keep the current one, set `mac: {}`. To change it, stop all agents and start them with the new \
              file",
-            in_force.mac
+            active.mac
         ),
         None => format!(
             "{} cannot be changed by a reload; nothing was changed. Copy the file to every host, then run `systemctl \
@@ -179,51 +179,6 @@ pub fn needs_restart(before: &ClusterConfig, after: &ClusterConfig, me: &str) ->
     keys
 }
 
-/// Rejects a config that would make this host run commands that are not in the active config. Otherwise, anyone with
-/// the secret on one host could run arbitrary commands on all of them.
-pub fn ensure_no_new_commands(ours: &ClusterConfig, theirs: &ClusterConfig) -> Result<(), String> {
-    let known = commands(ours);
-    match commands(theirs).into_iter().find(|command| !known.contains(command)) {
-        None => Ok(()),
-        Some(command) => Err(format!(
-            "the config has a new command, `{}`, or runs it with other privileges. For security, a host does not accept that from \
-             another host: copy the file to this host and run `onemac reload` here",
-            command.0.join(" ")
-        )),
-    }
-}
-
-/// How a command is run, which determines its privileges.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Usage<'a> {
-    /// As a health check, run by the given user or by the default unprivileged user.
-    Check(Option<&'a String>),
-    /// As the `on_event` hook, run by the agent's own user.
-    Hook,
-    /// As a role hook for these roles, run by the given user or by the agent's own.
-    RoleHook(Option<&'a String>, &'a [onemac_config::Role]),
-}
-
-/// Returns all commands in a config.
-fn commands(config: &ClusterConfig) -> BTreeSet<(&[String], Usage<'_>)> {
-    let checks = config.services.iter().flat_map(|service| {
-        let of_servers = service.backends.iter().flat_map(|backends| {
-            backends.check.iter().chain(backends.servers.iter().filter_map(|server| server.check.as_ref()))
-        });
-        service.check.iter().chain(of_servers)
-    });
-    let commands = checks.filter_map(|check| match &check.kind {
-        CheckKind::Exec { command, user, .. } => Some((command.as_slice(), Usage::Check(user.as_ref()))),
-        _ => None,
-    });
-    let hooks = config.services.iter().flat_map(|service| &service.role_hooks);
-    commands
-        .chain(hooks.map(|hook| (hook.command.as_slice(), Usage::RoleHook(hook.user.as_ref(), &hook.when))))
-        .chain([(config.on_event.as_slice(), Usage::Hook)])
-        .filter(|(command, _)| !command.is_empty())
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -259,49 +214,5 @@ mod tests {
         assert_eq!(of(&["h1", "h2"]), [""; 0]);
         assert_eq!(of(&["h1"]), ["pin"]);
         assert_eq!(of(&["h3"]), ["default", "pin"]);
-    }
-
-    #[test]
-    fn rejects_new_commands_in_config_from_peer() {
-        let parse = |more: &str| {
-            let text = format!(
-                "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\n\
-                 hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\n{more}"
-            );
-            onemac_config::parse("a.yaml", &text).unwrap()
-        };
-        let (none, page) = (parse(""), parse("on_event: [/usr/bin/page, me]\n"));
-        let check =
-            parse("services: [{ name: vpn, ports: [9], check: { type: exec, command: [/bin/true] } }]\n");
-        let of_a_server = parse(
-            "services: [{ name: web, ports: [80], backends: { method: nat, servers: \
-             [{ address: 10.0.0.1, check: { type: exec, command: [/bin/true] } }] } }]\n",
-        );
-        let as_root = parse(
-            "services: [{ name: vpn, ports: [9], check: { type: exec, command: [/bin/true], user: root } }]\n",
-        );
-        let hook = |keys: &str| {
-            parse(&format!(
-                "services: [{{ name: default, mode: single, role_hooks: [{{ command: [/bin/true], {keys} }}] }}]\n"
-            ))
-        };
-        let as_nobody = hook("when: [active], user: nobody");
-        for (ours, theirs, taken) in [
-            (&none, &as_nobody, false),
-            (&check, &hook("when: [active]"), false),
-            (&as_nobody, &hook("when: [active]"), false),
-            (&as_nobody, &hook("when: [standby], user: nobody"), false),
-            (&as_nobody, &hook("when: [active], user: nobody, timeout: 5s"), true),
-            (&check, &as_root, false),
-            (&check, &parse("on_event: [/bin/true]\n"), false),
-            (&none, &of_a_server, false),
-            (&none, &none, true),
-            (&page, &none, true),
-            (&page, &page, true),
-            (&none, &page, false),
-            (&page, &check, false),
-        ] {
-            assert_eq!(ensure_no_new_commands(ours, theirs).is_ok(), taken);
-        }
     }
 }

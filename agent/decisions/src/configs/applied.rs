@@ -46,6 +46,11 @@ impl Applied {
         (self.text, self.name) = (text.into(), new.full_id);
     }
 
+    /// Returns whether this is the record of `config`.
+    pub fn is_for(&self, config: &HashedConfig) -> bool {
+        self.name == config.full_id
+    }
+
     /// Returns the state that must survive a reboot. The text is omitted, because it is already in the config file and
     /// may contain credentials.
     pub fn without_text(&self) -> Applied {
