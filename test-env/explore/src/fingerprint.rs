@@ -8,7 +8,6 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use onemac_core::node::Partition;
 use onemac_core::time::{Time, Timing};
 use serde::ser::{self, Serialize};
 
@@ -32,8 +31,6 @@ const CONSTANT: [&str; 15] = [
     "hold",
 ];
 
-/// The field that records how long a peer has been responding.
-const CONSTANT_SINCE: &str = "constant_since";
 /// The field that records how long a host has been free of faults.
 const STABILITY: &str = "stability";
 
@@ -49,11 +46,10 @@ fn is_constant(of: &str, field: &str) -> bool {
 pub struct Fingerprinter {
     out: Vec<u8>,
     now: u64,
-    partition: Partition,
     /// Timestamps are clamped to this distance from the current time, in nanoseconds.
-    far: i64,
-    /// Values for `far`: overrides for specific fields by name, and the default for all other fields.
-    far_away: ([(&'static str, i64); 5], i64),
+    horizon: i64,
+    /// Values for `horizon`: overrides for specific fields by name, and the default for all other fields.
+    horizons: ([(&'static str, i64); 7], i64),
     /// Whether a node is being serialised, in which case `heard` and `stamp` are omitted from its reports.
     in_node: bool,
     /// Whether the search must cover every path. A search that only has to find one violation may ignore how long a
@@ -64,13 +60,12 @@ pub struct Fingerprinter {
 impl Fingerprinter {
     /// Creates a writer for the hosts of this exploration.
     pub fn new(config: &Config) -> Self {
-        let far_away = time_horizons(&config.timing);
+        let horizons = time_horizons(&config.timing);
         Fingerprinter {
             out: Vec::new(),
             now: 0,
-            partition: config.partition,
-            far: far_away.1,
-            far_away,
+            horizon: horizons.1,
+            horizons,
             in_node: false,
             complete: config.mutation.is_none(),
         }
@@ -79,27 +74,28 @@ impl Fingerprinter {
     /// Returns the fingerprint of a host.
     pub fn host(&mut self, host: &Host, config: &Config) -> u128 {
         self.now = host.now(config).0;
-        let flags = [host.who > 0, host.knows_kernel, host.paused, host.node.is_some()];
+        let flags = [host.knows_kernel, host.paused, host.node.is_some()];
+        self.out.push(host.index);
         self.out.extend(flags.map(u8::from));
         self.out.extend([host.kernel.queue.len() as u8, host.kernel_replies.len() as u8]);
         self.out.extend(host.kernel_replies.iter().flat_map(|&(id, ok)| [u8::from(id == 0), u8::from(ok)]));
         self.write(&host.kernel.holds);
         // All expired leases are equivalent.
         self.write(&host.kernel.lease_until.max(Time(self.now - 1)));
-        for (at, work) in &host.kernel.queue {
-            self.out.push((host.tick - at).min(config.slow) as u8);
-            self.write(work);
+        for (at, request) in &host.kernel.queue {
+            self.out.push((host.tick - at).min(config.max_delay) as u8);
+            self.write(request);
         }
         // When a node wakes up, it shifts its timestamps by the time it slept. All sleeps longer than a lease are
         // equivalent: either the node's lease has expired and it starts over, or it had no lease.
         let slept = (host.tick - host.last_step_tick) * config.tick_ns();
-        let most = (config.timing.lease + config.timing.heartbeat).as_nanos() as u64;
-        self.out.extend(slept.min(most).to_le_bytes());
+        let longest = (config.timing.lease + config.timing.heartbeat).as_nanos() as u64;
+        self.out.extend(slept.min(longest).to_le_bytes());
         self.now -= slept;
         self.in_node = true;
         self.write(&host.node);
         self.in_node = false;
-        self.write(&host.left);
+        self.write(&(&host.checkpoint, host.last_incarnation, &host.sent));
         self.fingerprint()
     }
 
@@ -114,38 +110,37 @@ impl Fingerprinter {
     }
 
     fn fingerprint(&mut self) -> u128 {
-        let name = fingerprint(&self.out);
+        let hash = fingerprint(&self.out);
         self.out.clear();
-        name
+        hash
     }
 
     fn field<T: ?Sized + Serialize>(&mut self, of: &str, name: &str, value: &T) -> Result<(), Never> {
         #[cfg(test)]
         tests::FIELDS.with_borrow_mut(|all| all.insert(name.to_owned()));
-        // Only the majority policy depends on how long a peer has been responding.
-        let unused = name == CONSTANT_SINCE && self.partition == Partition::Serve;
         // A report's `heard` field was evaluated on arrival, and its stamp is serialised separately.
-        let store = self.in_node && of == "Report" && (name == "heard" || name == "stamp");
-        let spared = !self.complete && name == STABILITY;
-        if is_constant(of, name) || unused || store || spared {
+        let redundant = self.in_node && of == "Report" && (name == "heard" || name == "stamp");
+        let ignored = !self.complete && name == STABILITY;
+        if is_constant(of, name) || redundant || ignored {
             return Ok(());
         }
-        let (some, all) = self.far_away;
-        self.far = some.iter().find(|(field, _)| *field == name).map_or(all, |&(_, far)| far);
+        let (by_field, default) = self.horizons;
+        self.horizon =
+            by_field.iter().find(|(field, _)| *field == name).map_or(default, |&(_, horizon)| horizon);
         value.serialize(&mut *self)?;
-        self.far = all;
+        self.horizon = default;
         Ok(())
     }
 }
 
 /// Returns the distances from a node's last step beyond which no protocol rule distinguishes between two timestamps.
-fn time_horizons(timing: &Timing) -> ([(&'static str, i64); 5], i64) {
+fn time_horizons(timing: &Timing) -> ([(&'static str, i64); 7], i64) {
     let (heartbeat, expiry, silence) = (timing.heartbeat, timing.expiry(), timing.silence_timeout());
     // A host that is heard from again has half a heartbeat to send a report, and is counted until it has been silent
     // for `silence`. After that, it no longer matters when it came back.
     let back = silence + heartbeat / 2;
-    let ns = |far: Duration| far.as_nanos() as i64;
-    let some = [
+    let ns = |horizon: Duration| horizon.as_nanos() as i64;
+    let by_field = [
         // A host that has been silent for the expiry period is down.
         ("heard", ns(expiry)),
         // A host that receives no frames for this long is isolated.
@@ -155,16 +150,20 @@ fn time_horizons(timing: &Timing) -> ([(&'static str, i64); 5], i64) {
         ("candidate_since", 0),
         // This is used to check whether a host came back an expiry period and two heartbeats after its reply.
         ("basis", ns(expiry + heartbeat * 2 + back)),
+        // A peer is on probation, or counts as just restarted, for one expiry period.
+        ("constant_since", ns(expiry)),
+        // A peer that has announced a takeover may carry it out after the notice period.
+        ("heard_majority", ns(expiry + heartbeat * 2)),
     ];
     // No rule looks more than two expiry periods into the past or the future.
-    (some, ns(expiry * 2 + timing.lease))
+    (by_field, ns(expiry * 2 + timing.lease))
 }
 
 /// Returns the fingerprint of a byte string, which is the first 128 bits of its BLAKE3 hash.
 pub fn fingerprint(text: &[u8]) -> u128 {
-    let mut name = [0; 16];
-    name.copy_from_slice(&blake3::hash(text).as_bytes()[..16]);
-    u128::from_le_bytes(name)
+    let mut hash = [0; 16];
+    hash.copy_from_slice(&blake3::hash(text).as_bytes()[..16]);
+    u128::from_le_bytes(hash)
 }
 
 /// Error type for the serialiser, which never fails.
@@ -264,7 +263,7 @@ impl<'w> ser::Serializer for &'w mut Fingerprinter {
         time.copy_from_slice(&self.out[from..]);
         self.out.truncate(from);
         let since = u64::from_le_bytes(time) as i64 - self.now as i64;
-        self.serialize_i64(since.clamp(-self.far, self.far))
+        self.serialize_i64(since.clamp(-self.horizon, self.horizon))
     }
 
     fn serialize_newtype_variant<T: ?Sized + Serialize>(
@@ -409,20 +408,11 @@ mod tests {
     /// If a field is renamed in the core, its rule silently stops applying and the searches no longer terminate.
     #[test]
     fn every_named_field_exists() {
-        let timing = Timing { heartbeat: Duration::from_millis(110), lease: Duration::from_millis(550) };
-        let config = Config {
-            timing,
-            partition: Partition::Serve,
-            mutation: None,
-            faults: 0,
-            kinds: Vec::new(),
-            once: false,
-            commands: false,
-            slow: 0,
-        };
+        let config = Config::default();
+        let timing = config.timing;
         assert!(World::settled(&mut Store::new(config, false)).is_ok());
         let horizons = time_horizons(&timing).0.map(|(field, _)| field);
-        let named = CONSTANT.into_iter().chain(horizons).chain([CONSTANT_SINCE, STABILITY]);
+        let named = CONSTANT.into_iter().chain(horizons).chain([STABILITY]);
         let missing: Vec<&str> =
             named.filter(|name| !FIELDS.with_borrow(|all| all.contains(*name))).collect();
         assert!(missing.is_empty(), "a node has no fields {missing:?}");

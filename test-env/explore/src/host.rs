@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use onemac_core::node::{
-    Action, Change, Checkpoint, ConnectionTracking, Event, Input, Node, Rename, StartParams,
+    Action, Change, Checkpoint, ConnectionTracking, Event, Input, Node, Recipients, StartParams,
 };
 use onemac_core::report::{HostState, ReceivedReport, Report, Stamp};
 use onemac_core::slice_states::{ServiceSlices, SliceStates};
@@ -15,8 +15,10 @@ use onemac_core::time::Time;
 use onemac_core::view::{View, ViewId};
 use serde::Serialize;
 
-use crate::config::{Config, SERVICE, Violation};
-use crate::step::{HostIndex, name, other};
+use crate::config::{Config, SERVICE};
+use crate::invariants::{Invariant, Violation};
+use crate::network::{HostIndex, Link, MAX_HOSTS, index_of, name};
+use crate::numbering::{Numbering, Reference, SentReports};
 
 /// A request to the kernel.
 #[derive(Clone, Debug, Serialize)]
@@ -63,13 +65,17 @@ impl Kernel {
 /// An event that occurs on a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum HostEvent {
-    /// The agent receives this report. The flag is set if another frame arrives too.
-    Receive(u32, bool),
+    /// The agent receives these reports in one batch. The flag is set if another frame arrives too.
+    Receive([Option<u32>; MAX_HOSTS - 1], bool),
     /// The agent's timer fires. The flag is set if a frame arrives first.
     Wake(bool),
-    /// The kernel handles its oldest request. The flags specify whether it applies the request and whether it reports
-    /// success.
-    Commit(bool, bool),
+    /// The kernel handles its oldest request.
+    Commit {
+        /// Whether it applies the request.
+        applied: bool,
+        /// Whether it reports success.
+        ok: bool,
+    },
     /// The agent reads a reply that the kernel sent while the agent was paused.
     ReadKernelReply,
     /// The operator drains the host, or resumes it.
@@ -78,20 +84,17 @@ pub enum HostEvent {
     Pause,
     /// The agent resumes after a pause.
     Continue,
-    /// The agent crashes. The flag specifies whether the kernel still completes the pending requests.
+    /// The agent crashes. The flag specifies whether the kernel still completes its oldest request.
     Crash(bool),
     /// An agent is started.
     Restart,
-    /// Reports are renumbered (see `Store::live`). If the flag is set, time also advances by half a
-    /// heartbeat.
-    Advance(u32, bool),
 }
 
 /// Output produced by an event on a host.
 #[derive(Debug, Default)]
 pub struct StepOutput {
-    /// Reports sent to the other host, in order.
-    pub sent: Vec<Report>,
+    /// Reports sent, in order, each with its link.
+    pub sent: Vec<(Link, Report)>,
     /// Views that the agent was using when it sent those reports.
     pub views: Vec<View>,
     /// An event that should only occur as the result of a fault, if there was one.
@@ -102,8 +105,8 @@ pub struct StepOutput {
 
 impl StepOutput {
     fn log(&mut self, line: impl FnOnce() -> String) {
-        if let Some(story) = &mut self.trace {
-            story.push(line());
+        if let Some(trace) = &mut self.trace {
+            trace.push(line());
         }
     }
 }
@@ -112,7 +115,7 @@ impl StepOutput {
 #[derive(Clone, Debug)]
 pub struct Host {
     /// Index of the host.
-    pub who: HostIndex,
+    pub index: HostIndex,
     /// Number of half heartbeats that have elapsed on this host.
     pub tick: u64,
     /// Tick of the agent's last step.
@@ -127,8 +130,12 @@ pub struct Host {
     pub paused: bool,
     /// Replies that the kernel sent while the agent was paused, as pairs of change ID and success flag.
     pub kernel_replies: VecDeque<(u64, bool)>,
-    /// The previous agent's checkpoint and the highest incarnation so far. Only used while no agent is running.
-    pub left: (Option<Box<Checkpoint>>, u64),
+    /// The previous agent's checkpoint. Only used while no agent is running.
+    pub checkpoint: Option<Box<Checkpoint>>,
+    /// The previous agent's incarnation. Only used while no agent is running.
+    pub last_incarnation: u64,
+    /// For each peer, the reports that it may still acknowledge.
+    pub sent: [SentReports; MAX_HOSTS],
 }
 
 /// Initial clock value, which is large enough that no timestamp falls before zero.
@@ -136,9 +143,9 @@ const ORIGIN_NS: u64 = 1_000_000_000_000;
 
 impl Host {
     /// Creates a host that has never run an agent.
-    pub fn new(who: HostIndex) -> Self {
+    pub fn new(index: HostIndex) -> Self {
         Host {
-            who,
+            index,
             tick: 0,
             last_step_tick: 0,
             node: None,
@@ -146,7 +153,9 @@ impl Host {
             knows_kernel: false,
             paused: false,
             kernel_replies: VecDeque::new(),
-            left: (None, 0),
+            checkpoint: None,
+            last_incarnation: 0,
+            sent: Default::default(),
         }
     }
 
@@ -160,88 +169,129 @@ impl Host {
         self.node.as_deref().filter(|_| !self.paused)
     }
 
-    /// Applies an event. `heard` is the received report, if the event delivers one. `story` enables the decision log.
+    /// Applies an event. `received` holds the reports that it delivers, and `tracing` enables the decision log.
     pub fn handle_event(
         &mut self,
         config: &Config,
-        what: HostEvent,
-        heard: Option<Arc<Report>>,
-        story: bool,
+        event: HostEvent,
+        received: Vec<Arc<Report>>,
+        tracing: bool,
     ) -> Result<StepOutput, Violation> {
-        let mut made = StepOutput { trace: story.then(Vec::new), ..StepOutput::default() };
-        let frame = |host: &mut Host, made: &mut StepOutput, there: bool| match there {
-            true => host.feed(config, Input::Frame, made),
+        let mut output = StepOutput { trace: tracing.then(Vec::new), ..StepOutput::default() };
+        let frame = |host: &mut Host, output: &mut StepOutput, has_frame: bool| match has_frame {
+            true => host.feed(config, Input::Frame, output),
             false => Ok(()),
         };
-        match what {
-            HostEvent::Receive(_, there) => {
-                let heard =
-                    heard.into_iter().map(|report| ReceivedReport::for_receiver(name(self.who), report));
+        match event {
+            HostEvent::Receive(_, has_frame) => {
+                let reports = received.into_iter().map(|report| self.receive(report)).collect();
                 // Delivering the frame before the report would be a separate step, which would send a heartbeat that
                 // does not acknowledge the report.
-                self.feed(config, Input::ReportsReceived(heard.collect()), &mut made)?;
-                frame(self, &mut made, there)?;
+                self.feed(config, Input::ReportsReceived(reports), &mut output)?;
+                frame(self, &mut output, has_frame)?;
             }
-            HostEvent::Wake(there) => {
-                frame(self, &mut made, there)?;
-                self.feed(config, Input::Tick, &mut made)?;
+            HostEvent::Wake(has_frame) => {
+                frame(self, &mut output, has_frame)?;
+                self.feed(config, Input::Tick, &mut output)?;
             }
-            HostEvent::Commit(done, ok) => self.commit(config, done, ok, &mut made)?,
+            HostEvent::Commit { applied, ok } => self.commit(config, applied, ok, &mut output)?,
             HostEvent::ReadKernelReply => {
                 if let Some((change, ok)) = self.kernel_replies.pop_front() {
-                    self.feed(config, Input::Committed { change, ok }, &mut made)?;
+                    self.feed(config, Input::Committed { change, ok }, &mut output)?;
                 }
             }
             HostEvent::Command(drain) => {
                 let service = None;
                 let command = if drain { Input::Drain { service } } else { Input::Resume { service } };
-                self.feed(config, command, &mut made)?;
+                self.feed(config, command, &mut output)?;
             }
             HostEvent::Pause => self.paused = true,
             HostEvent::Continue => self.paused = false,
-            HostEvent::Crash(goes_on) => {
+            HostEvent::Crash(completes) => {
                 let node = self.node.take();
-                self.left = node.map_or((None, 0), |node| (node.saved_checkpoint(), node.incarnation()));
-                self.kernel.queue.truncate(usize::from(goes_on));
+                (self.checkpoint, self.last_incarnation) =
+                    node.map_or((None, 0), |node| (node.saved_checkpoint(), node.incarnation()));
+                self.kernel.queue.truncate(usize::from(completes));
                 self.kernel_replies.clear();
                 self.knows_kernel = false;
                 self.supersede_requests();
             }
-            HostEvent::Restart => self.start(config, &mut made)?,
-            HostEvent::Advance(_, false) => {}
-            HostEvent::Advance(_, true) => {
-                self.tick += 1;
-                if self.node.is_none() {
-                    // A new agent only uses the checkpoint while the lease is valid. The time of the previous agent's
-                    // last step no longer matters.
-                    self.last_step_tick = self.tick;
-                    if self.kernel.queue.is_empty() && self.kernel.lease_until <= self.now(config) {
-                        self.left.0 = None;
-                    }
-                }
-            }
+            HostEvent::Restart => self.start(config, &mut output)?,
         }
-        Ok(made)
+        Ok(output)
     }
 
-    /// Renumbers reports; see `Store::live`.
-    pub fn renumber(&mut self, rename: Rename<'_>, view: &dyn Fn(ViewId) -> ViewId) {
-        if let Some(node) = &mut self.node {
-            Arc::make_mut(node).renumber(rename, view);
+    /// Advances the host's clock by half a heartbeat.
+    pub fn tick(&mut self, config: &Config) {
+        self.tick += 1;
+        if self.node.is_none() {
+            // A new agent only uses the checkpoint while the lease is valid. The time of the previous agent's last step
+            // no longer matters.
+            self.last_step_tick = self.tick;
+            if self.kernel.queue.is_empty() && self.kernel.lease_until <= self.now(config) {
+                self.checkpoint = None;
+            }
         }
-        let (checkpoint, incarnation) = &mut self.left;
-        if let Some(checkpoint) = checkpoint {
-            checkpoint.renumber(name(self.who), rename);
+    }
+
+    /// Returns the incarnations and the peers' reports that the agent or its checkpoint refers to.
+    pub fn references(&self) -> Vec<Reference> {
+        let mut references = vec![Reference::Incarnation(self.index, self.last_incarnation)];
+        let mut add = |host: &str, stamp: Stamp| {
+            references.push(match (index_of(host), stamp.seq) {
+                (host, 0) => Reference::Incarnation(host, stamp.incarnation),
+                (from, _) => Reference::Report(Link { from, to: self.index }, stamp),
+            });
+        };
+        self.checkpoint.iter().for_each(|checkpoint| checkpoint.visit_stamps(&mut add));
+        self.node.iter().for_each(|node| node.visit_stamps(&mut add));
+        references
+    }
+
+    /// Applies new numbers; see [`crate::numbering`].
+    pub fn renumber(&mut self, config: &Config, numbering: &Numbering, view: &dyn Fn(ViewId) -> ViewId) {
+        let me = self.index;
+        let rename = |host: &str, stamp: Stamp| match (index_of(host), stamp.seq) {
+            (host, 0) => Stamp { incarnation: numbering.incarnation(host, stamp.incarnation), seq: 0 },
+            (from, _) => numbering.stamp(Link { from, to: me }, stamp),
+        };
+        for link in Link::outbound(me, config.hosts) {
+            self.sent[usize::from(link.to)].renumber(link, numbering);
         }
-        *incarnation = rename(name(self.who), Stamp { incarnation: *incarnation, seq: 0 }).incarnation;
+        if let Some(node) = self.node.as_mut().map(Arc::make_mut) {
+            node.renumber(&rename, view);
+            let incarnation = node.incarnation();
+            let by_peer =
+                self.sent.iter_mut().zip(0..).map(|(sent, to)| (name(to), sent.agent_numbers(incarnation)));
+            node.renumber_own_reports(&mut by_peer.collect::<Vec<_>>());
+        }
+        if let Some(checkpoint) = &mut self.checkpoint {
+            checkpoint.renumber(name(me), &rename);
+        }
+        self.last_incarnation = numbering.incarnation(me, self.last_incarnation);
+    }
+
+    /// Converts a report to the form in which it travels on one link. A receiver only reads its own acknowledgement.
+    fn send(&mut self, link: Link, mut report: Report) -> Report {
+        report.stamp = self.sent[usize::from(link.to)].send(report.stamp);
+        report.heard.retain(|host, _| host == name(link.to));
+        report
+    }
+
+    /// Converts a report that has arrived to the form in which the agent receives it.
+    fn receive(&self, report: Arc<Report>) -> ReceivedReport {
+        let sent = &self.sent[usize::from(index_of(&report.host))];
+        let mut received = ReceivedReport::for_receiver(name(self.index), report);
+        received.acknowledged = received.acknowledged.map(|ack| sent.translate(ack));
+        received
     }
 
     /// Marks the pending requests as superseded, and invalidates the queued replies by setting their ID to 0, which no
     /// change uses.
     fn supersede_requests(&mut self) {
         self.kernel_replies.iter_mut().for_each(|(id, _)| *id = 0);
-        for (_, work) in &mut self.kernel.queue {
-            if let KernelRequest::Apply { wanted, .. } = work {
+        for (_, request) in &mut self.kernel.queue {
+            if let KernelRequest::Apply { wanted, .. } = request {
                 *wanted = false;
             }
         }
@@ -249,17 +299,18 @@ impl Host {
 
     /// Starts an agent on a host that has none running. The kernel completes all pending requests before the agent
     /// reads its rules.
-    fn start(&mut self, config: &Config, made: &mut StepOutput) -> Result<(), Violation> {
+    fn start(&mut self, config: &Config, output: &mut StepOutput) -> Result<(), Violation> {
         while !self.kernel.queue.is_empty() {
-            self.commit(config, true, true, made)?;
+            self.commit(config, true, true, output)?;
         }
-        let (mut checkpoint, incarnation) = std::mem::take(&mut self.left);
+        let (mut checkpoint, incarnation) =
+            (self.checkpoint.take(), std::mem::take(&mut self.last_incarnation));
         if let Some(checkpoint) = &mut checkpoint {
             // Sequence numbers are reserved in blocks of ten thousand, and earlier reports have small numbers.
             checkpoint.seq_limit = 10_000;
         }
         let start = StartParams {
-            host: name(self.who).into(),
+            host: name(self.index).into(),
             mac: [0; 6],
             cluster: config.cluster(),
             timing: config.timing,
@@ -277,40 +328,42 @@ impl Host {
         if let Some(rule) = config.mutation {
             node.disable_rule(rule);
         }
-        let more = node.report_extension();
-        node.handle(self.now(config), Input::ReportExtension { host: name(other(self.who)).into(), more });
+        for link in Link::inbound(self.index, config.hosts) {
+            let (host, more) = (name(link.from).into(), node.report_extension());
+            node.handle(self.now(config), Input::ReportExtension { host, more });
+        }
         self.last_step_tick = self.tick;
         self.knows_kernel = node.state() != HostState::Joining;
         self.node = Some(Arc::new(node));
-        self.run_actions(config, made)?;
+        self.run_actions(config, output)?;
         Ok(())
     }
 
-    /// Handles the kernel's oldest request. `done` specifies whether the kernel applies it, and `ok` whether it reports
+    /// Handles the kernel's oldest request. `applied` specifies whether the kernel applies it, and `ok` whether it reports
     /// success.
     fn commit(
         &mut self,
         config: &Config,
-        done: bool,
+        applied: bool,
         ok: bool,
-        made: &mut StepOutput,
+        output: &mut StepOutput,
     ) -> Result<(), Violation> {
-        let Some((_, work)) = self.kernel.queue.pop_front() else { return Ok(()) };
-        match work {
+        let Some((_, request)) = self.kernel.queue.pop_front() else { return Ok(()) };
+        match request {
             KernelRequest::Renew(until) => {
                 self.kernel.lease_until = until;
                 if self.active_node().is_some() {
-                    self.feed(config, Input::Renewed { until }, made)?;
+                    self.feed(config, Input::Renewed { until }, output)?;
                 }
             }
             KernelRequest::Apply { wanted, id, slices, lease_until } => {
-                if done {
+                if applied {
                     self.kernel.holds = slices;
                     self.kernel.lease_until = lease_until.unwrap_or_default();
                     self.knows_kernel |= wanted;
                 }
                 if wanted && self.active_node().is_some() {
-                    self.feed(config, Input::Committed { change: id, ok }, made)?;
+                    self.feed(config, Input::Committed { change: id, ok }, output)?;
                 } else if wanted && self.node.is_some() {
                     self.kernel_replies.push_back((id, ok));
                 }
@@ -320,7 +373,7 @@ impl Host {
     }
 
     /// Passes an input to the agent, and carries out its actions.
-    fn feed(&mut self, config: &Config, input: Input, made: &mut StepOutput) -> Result<(), Violation> {
+    fn feed(&mut self, config: &Config, input: Input, output: &mut StepOutput) -> Result<(), Violation> {
         let now = self.now(config);
         self.last_step_tick = self.tick;
         let mut inputs = VecDeque::from([input]);
@@ -328,60 +381,64 @@ impl Host {
             if let Some(node) = &mut self.node {
                 Arc::make_mut(node).handle(now, input);
             }
-            inputs.extend(self.run_actions(config, made)?);
+            inputs.extend(self.run_actions(config, output)?);
         }
         Ok(())
     }
 
     /// Carries out the agent's actions and returns the inputs that result from them immediately.
-    fn run_actions(&mut self, config: &Config, made: &mut StepOutput) -> Result<Vec<Input>, Violation> {
+    fn run_actions(&mut self, config: &Config, output: &mut StepOutput) -> Result<Vec<Input>, Violation> {
         let now = self.now(config);
-        let mut learns = Vec::new();
+        let mut inputs = Vec::new();
         while let Some(action) = self.node.as_mut().and_then(|node| Arc::make_mut(node).poll_action()) {
             match action {
-                Action::Publish { report, .. } => {
-                    if !learns.contains(&Input::Sent { at: now }) {
-                        learns.push(Input::Sent { at: now });
+                Action::Publish { report, to } => {
+                    if !inputs.contains(&Input::Sent { at: now }) {
+                        inputs.push(Input::Sent { at: now });
                     }
-                    let says = report.claims.get(SERVICE).is_some_and(|claims| !claims.is_empty());
-                    if self.accepts(now) && (!says || report.state == HostState::Left) {
-                        let text = format!("{} does not say that it accepts", name(self.who));
-                        return Err(Violation { invariant: "words cover deeds", text });
+                    let claims = report.claims.get(SERVICE).is_some_and(|claims| !claims.is_empty());
+                    if self.accepts(now) && (!claims || report.state == HostState::Left) {
+                        let text = format!("{} sends a report that does not claim it", name(self.index));
+                        return Err(Invariant::ClaimsCoverKernel.violated(text));
                     }
-                    made.sent.push(*report);
-                    made.views.extend(self.node.as_ref().and_then(|node| node.view().cloned()));
+                    for link in Link::outbound(self.index, config.hosts) {
+                        if !matches!(&to, Recipients::One(host) if host != name(link.to)) {
+                            output.sent.push((link, self.send(link, (*report).clone())));
+                        }
+                    }
+                    output.views.extend(self.node.as_ref().and_then(|node| node.view().cloned()));
                 }
                 Action::Apply(change) => {
-                    made.log(|| format!("asks its kernel for {}", describe_change(&change)));
+                    output.log(|| format!("requests the slice state: {}", describe_change(&change)));
                     self.supersede_requests();
                     let Change { id, slices, lease_until } = change;
-                    let work =
+                    let request =
                         KernelRequest::Apply { wanted: true, id, slices: Arc::new(slices), lease_until };
-                    self.kernel.queue.push_back((self.tick, work));
+                    self.kernel.queue.push_back((self.tick, request));
                 }
                 Action::Renew { lease_until } => {
                     if lease_until > now + config.timing.lease {
-                        let invariant = "no lease is longer than a lease";
-                        return Err(Violation { invariant, text: name(self.who).into() });
+                        let text = format!("{} renews it for {:?}", name(self.index), lease_until.since(now));
+                        return Err(Invariant::BoundedLease.violated(text));
                     }
                     // An idle kernel renews the lease immediately. A delayed renewal could only make it accept less
                     // traffic.
                     match self.kernel.queue.is_empty() && lease_until >= self.kernel.lease_until {
                         true => {
                             self.kernel.lease_until = lease_until;
-                            learns.push(Input::Renewed { until: lease_until });
+                            inputs.push(Input::Renewed { until: lease_until });
                         }
                         false => self.kernel.queue.push_back((self.tick, KernelRequest::Renew(lease_until))),
                     }
                 }
                 Action::EmitEvent(event) => {
-                    made.log(|| format!("{event:?}"));
+                    output.log(|| format!("{event:?}"));
                     if let Event::LeaseExpired
                     | Event::RenewalFailed
                     | Event::Stalled { .. }
                     | Event::HostDown { .. } = event
                     {
-                        made.fault_event = Some(format!("{}: {event:?}", name(self.who)));
+                        output.fault_event = Some(format!("{}: {event:?}", name(self.index)));
                     }
                 }
                 // The last checkpoint is fetched when the agent crashes.
@@ -391,7 +448,7 @@ impl Host {
                 | Action::Stop => {}
             }
         }
-        Ok(learns)
+        Ok(inputs)
     }
 
     /// Whether the kernel accepts the slice.
@@ -399,15 +456,14 @@ impl Host {
         self.kernel.is_active_in(now, |held| held.accepted.clone())
     }
 
-    /// Whether the kernel relays packets of the slice to the other host.
-    pub fn relays(&self, now: Time) -> bool {
-        self.kernel
-            .is_active_in(now, |held| held.relaying.get(name(other(self.who))).cloned().unwrap_or_default())
+    /// Whether the kernel relays packets of the slice to a host.
+    pub fn relays_to(&self, to: HostIndex, now: Time) -> bool {
+        self.kernel.is_active_in(now, |held| held.relaying.get(name(to)).cloned().unwrap_or_default())
     }
 }
 
 /// Returns the requested state of the slice as a single word.
 fn describe_change(change: &Change) -> String {
     let state = change.slices.get(SERVICE).map(|held| format!("{:?}", held.state(0)));
-    state.unwrap_or_else(|| "nothing".into()).to_lowercase()
+    state.unwrap_or_else(|| "none".into()).to_lowercase()
 }

@@ -7,22 +7,29 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use clap::{Parser, ValueEnum};
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser, ValueEnum};
 use onemac_core::node::{Mutation, Partition, RULES};
 use onemac_core::time::Timing;
-use onemac_explore::config::Config;
+use onemac_explore::config::{Config, Schedule};
 use onemac_explore::search::{Order, describe_path, search};
 use onemac_explore::step::FaultKind;
 use onemac_testkit::progress;
 
-/// Explores every execution of a handover between two hosts and its reversal, and reports whether an invariant is
+/// Explores every execution of a handover and its reversal in a cluster with one slice, and reports whether an invariant is
 /// violated.
 #[derive(Parser)]
 #[command(name = "test-env/explore-all")]
 struct Arguments {
-    /// Maximum number of faults.
-    #[arg(long, default_value_t = 2)]
-    faults: u8,
+    /// Number of hosts: 2 or 3.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(2..=3))]
+    hosts: u8,
+    /// The orders of events to try within each half heartbeat. Defaults to `reports` for two hosts and `reads` for three.
+    #[arg(long, value_enum)]
+    schedule: Option<Schedule>,
+    /// Maximum number of faults. Defaults to 2 for two hosts and 1 for three.
+    #[arg(long)]
+    faults: Option<u8>,
     /// Kinds of fault to inject. Defaults to all kinds.
     #[arg(long, value_delimiter = ',')]
     kinds: Vec<FaultKind>,
@@ -38,21 +45,21 @@ struct Arguments {
     /// How hosts behave when a network partition separates them from the rest of the cluster.
     #[arg(long, value_enum, default_value_t = Policy::Serve)]
     policy: Policy,
-    /// Maximum delay of a report or a kernel update, in half heartbeats.
-    #[arg(long, default_value_t = 1)]
-    slow: u64,
+    /// Maximum delay of a report or a kernel update, in half heartbeats. Defaults to 1 for two hosts and 0 for three.
+    #[arg(long, alias = "slow")]
+    max_delay: Option<u8>,
     /// Heartbeat interval in milliseconds.
     #[arg(long, default_value_t = 110)]
     heartbeat: u64,
     /// Lease duration in milliseconds.
     #[arg(long, default_value_t = 550)]
     lease: u64,
-    /// Stop after this many thousand states.
-    #[arg(long, default_value_t = 400_000)]
-    most: usize,
+    /// Stop after this many states.
+    #[arg(long, default_value_t = 400_000_000)]
+    max_states: usize,
     /// Search breadth-first. This finds the shortest possible trace but uses more memory.
     #[arg(long)]
-    nearest: bool,
+    shortest: bool,
     /// Disable a protocol rule, to verify that the search detects the resulting violation.
     #[arg(long, value_name = "RULE", value_parser = rules())]
     without: Option<Mutation>,
@@ -67,34 +74,35 @@ enum Policy {
 /// Returns a parser for the rule names used in docs/protocol.md.
 ///
 /// The `incarnations` rule cannot be disabled. Without it, a host's next report may be ordered before its previous one,
-/// and the search distinguishes states only by the order of reports (see [`onemac_explore::store::Store::live`]).
+/// and the search distinguishes states only by the order of reports (see [`onemac_explore::numbering`]).
 fn rules() -> impl TypedValueParser<Value = Mutation> {
     let rules = RULES.iter().filter(|(_, rule)| *rule != Mutation::NoIncarnations);
     PossibleValuesParser::new(rules.map(|(name, _)| *name)).try_map(|name| Mutation::without(&name))
 }
 
-/// Returns all combinations of `many` fault kinds, with repetition.
-fn choices(kinds: &[FaultKind], many: usize) -> Vec<Vec<FaultKind>> {
+/// Returns all combinations of `count` fault kinds, with repetition.
+fn combinations(kinds: &[FaultKind], count: usize) -> Vec<Vec<FaultKind>> {
     match kinds.split_first() {
-        _ if many == 0 => vec![Vec::new()],
+        _ if count == 0 => vec![Vec::new()],
         None => Vec::new(),
         Some((&first, rest)) => {
-            let with = choices(kinds, many - 1).into_iter().map(|choice| [vec![first], choice].concat());
-            with.chain(choices(rest, many)).collect()
+            let with_first =
+                combinations(kinds, count - 1).into_iter().map(|more| [vec![first], more].concat());
+            with_first.chain(combinations(rest, count)).collect()
         }
     }
 }
 
 /// Runs the search, prints the result, and returns whether all invariants held.
-fn explore(config: &Config, order: Order, most: usize) -> bool {
-    let shown = progress::show();
-    let outcome = search(config, order, most, |outcome| {
+fn explore(config: &Config, order: Order, max_states: usize) -> bool {
+    let spinner = progress::show();
+    let outcome = search(config, order, max_states, |outcome| {
         progress::set_message(format!("{} states, up to {} steps deep", outcome.states, outcome.depth));
     });
-    drop(shown);
-    if let Some((violation, way)) = &outcome.violation {
-        describe_path(config, way).iter().for_each(|line| println!("{line}"));
-        println!("\nbroken after {} steps: {}: {}", way.len(), violation.invariant, violation.text);
+    drop(spinner);
+    if let Some((violation, path)) = &outcome.violation {
+        describe_path(config, path).iter().for_each(|line| println!("{line}"));
+        println!("\ninvariant violated after {} steps: {violation}", path.len());
     }
     println!(
         "{} states, {} transitions, up to {} steps deep, {:.1} s",
@@ -105,41 +113,51 @@ fn explore(config: &Config, order: Order, most: usize) -> bool {
     );
     match (&outcome.violation, outcome.exhausted) {
         (Some(_), _) => {}
-        (None, true) => println!("the search ended: every promise holds in every state"),
-        (None, false) => println!("the search did NOT end: there are more states than it was allowed"),
+        (None, true) => println!("search complete: all invariants hold in every state"),
+        (None, false) => println!("search INCOMPLETE: raise --max-states, or narrow it with --by-kinds"),
     }
     outcome.exhausted
 }
 
+impl Arguments {
+    fn config(&self) -> Config {
+        let is_pair = self.hosts == 2;
+        let possible = FaultKind::all(self.hosts);
+        if let Some(kind) = self.kinds.iter().find(|kind| !possible.contains(kind)) {
+            let message = format!("the fault kind '{kind}' needs --hosts 3; with two hosts, use 'cut'");
+            Arguments::command().error(ErrorKind::ArgumentConflict, message).exit();
+        }
+        let ms = Duration::from_millis;
+        Config {
+            hosts: self.hosts,
+            schedule: self.schedule.unwrap_or(if is_pair { Schedule::Reports } else { Schedule::Reads }),
+            timing: Timing { heartbeat: ms(self.heartbeat), lease: ms(self.lease) },
+            partition: match self.policy {
+                Policy::Serve => Partition::Serve,
+                Policy::Majority => Partition::Majority,
+            },
+            mutation: self.without,
+            faults: self.faults.unwrap_or(if is_pair { 2 } else { 1 }),
+            kinds: if self.kinds.is_empty() { possible } else { self.kinds.clone() },
+            once: self.each_once,
+            commands: !self.no_commands,
+            max_delay: self.max_delay.map_or(is_pair.into(), u64::from),
+        }
+    }
+}
+
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let ms = Duration::from_millis;
-    let kinds = match arguments.kinds.is_empty() {
-        true => FaultKind::ALL.to_vec(),
-        false => arguments.kinds,
-    };
-    let config = Config {
-        timing: Timing { heartbeat: ms(arguments.heartbeat), lease: ms(arguments.lease) },
-        partition: match arguments.policy {
-            Policy::Serve => Partition::Serve,
-            Policy::Majority => Partition::Majority,
-        },
-        mutation: arguments.without,
-        faults: arguments.faults,
-        kinds,
-        once: arguments.each_once,
-        commands: !arguments.no_commands,
-        slow: arguments.slow,
-    };
-    let order = if arguments.nearest { Order::BreadthFirst } else { Order::DepthFirst };
-    let all_well = match arguments.by_kinds {
-        false => explore(&config, order, arguments.most * 1000),
-        true => choices(&config.kinds, config.faults.into()).into_iter().all(|kinds| {
-            println!("{kinds:?}:");
+    let config = arguments.config();
+    let order = if arguments.shortest { Order::BreadthFirst } else { Order::DepthFirst };
+    let passed = match arguments.by_kinds {
+        false => explore(&config, order, arguments.max_states),
+        true => combinations(&config.kinds, config.faults.into()).into_iter().all(|kinds| {
+            println!("{}:", kinds.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "));
             // A kind that is listed twice may happen twice.
             let once = kinds.iter().collect::<HashSet<_>>().len() == kinds.len();
-            explore(&Config { kinds, once, ..config.clone() }, order, arguments.most * 1000)
+            explore(&Config { kinds, once, ..config.clone() }, order, arguments.max_states)
         }),
     };
-    if all_well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -5,10 +5,11 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasherDefault;
 use std::time::{Duration, Instant};
 
-use crate::config::{Config, Violation};
+use crate::config::Config;
+use crate::invariants::{Counters, Violation};
 use crate::step::Step;
 use crate::store::{FastHasher, Store};
-use crate::world::{Counts, World};
+use crate::world::World;
 
 /// Result of a search.
 #[derive(Clone, Debug)]
@@ -36,10 +37,15 @@ pub enum Order {
     DepthFirst,
 }
 
-/// Explores every path from the state in which both hosts agree, until no states are left, an invariant is violated, or
-/// `most` states have been found. Calls `progress` periodically.
-pub fn search(config: &Config, order: Order, most: usize, mut progress: impl FnMut(&Outcome)) -> Outcome {
-    let began = Instant::now();
+/// Explores every path from the state in which all hosts agree, until no states are left, an invariant is violated, or
+/// `max_states` states have been found. Calls `progress` periodically.
+pub fn search(
+    config: &Config,
+    order: Order,
+    max_states: usize,
+    mut progress: impl FnMut(&Outcome),
+) -> Outcome {
+    let started = Instant::now();
     let mut outcome = Outcome {
         states: 0,
         transitions: 0,
@@ -56,10 +62,10 @@ pub fn search(config: &Config, order: Order, most: usize, mut progress: impl FnM
             return outcome;
         }
     };
-    let mut met = Visited::default();
-    met.visit(start.fingerprint(&store), start.counts);
+    let mut visited = Visited::default();
+    visited.visit(start.fingerprint(&store), start.counters);
     // The predecessor of each state, and the step that led from it.
-    let mut from: Vec<(u32, Step)> = vec![(0, Step::Tick)];
+    let mut predecessors: Vec<(u32, Step)> = vec![(0, Step::Tick)];
     let mut open = VecDeque::from([(start, 0u32, 0u32)]);
     let mut steps = Vec::new();
     while let Some((mut world, number, depth)) = match order {
@@ -70,75 +76,74 @@ pub fn search(config: &Config, order: Order, most: usize, mut progress: impl FnM
         store.collect_garbage(
             open.iter_mut().map(|(world, ..)| world).chain([&mut world]).map(World::indices_mut),
         );
-        steps.clear();
         world.steps(&store, &mut steps);
         for &step in &steps {
             outcome.transitions += 1;
             let mut next = world;
             if let Err(violation) = next.step(&mut store, step, &mut None) {
-                outcome.violation = Some((violation, path_to(&from, number, step)));
+                outcome.violation = Some((violation, path_to(&predecessors, number, step)));
                 break;
             }
-            if met.visit(next.fingerprint(&store), next.counts) {
-                from.push((number, step));
-                open.push_back((next, from.len() as u32 - 1, depth + 1));
-                if from.len().is_multiple_of(1_000_000) {
-                    (outcome.states, outcome.elapsed) = (met.0.len(), began.elapsed());
+            if visited.visit(next.fingerprint(&store), next.counters) {
+                predecessors.push((number, step));
+                open.push_back((next, predecessors.len() as u32 - 1, depth + 1));
+                if predecessors.len().is_multiple_of(1_000_000) {
+                    (outcome.states, outcome.elapsed) = (visited.0.len(), started.elapsed());
                     progress(&outcome);
                 }
             }
         }
-        if outcome.violation.is_some() || met.0.len() >= most {
+        if outcome.violation.is_some() || visited.0.len() >= max_states {
             break;
         }
     }
     outcome.exhausted = open.is_empty() && outcome.violation.is_none();
-    (outcome.states, outcome.elapsed) = (met.0.len(), began.elapsed());
+    (outcome.states, outcome.elapsed) = (visited.0.len(), started.elapsed());
     outcome
 }
 
 /// The states visited so far, each with the strictest counters of all paths that lead to it.
 #[derive(Default)]
-struct Visited(HashMap<u64, Counts, BuildHasherDefault<FastHasher>>);
+struct Visited(HashMap<u64, Counters, BuildHasherDefault<FastHasher>>);
 
 impl Visited {
     /// Records a state and returns whether it has to be explored. This is the case if it is new or was only seen with
     /// less strict counters, because an invariant that held before may now be violated.
-    fn visit(&mut self, name: u64, counts: Counts) -> bool {
-        match self.0.entry(name) {
-            Entry::Vacant(place) => {
-                place.insert(counts);
+    fn visit(&mut self, fingerprint: u64, counters: Counters) -> bool {
+        match self.0.entry(fingerprint) {
+            Entry::Vacant(entry) => {
+                entry.insert(counters);
                 true
             }
-            Entry::Occupied(mut store) => {
-                let stricter = store.get().stricter(counts);
-                stricter != store.insert(stricter)
+            Entry::Occupied(mut entry) => {
+                let stricter = entry.get().stricter(counters);
+                stricter != entry.insert(stricter)
             }
         }
     }
 }
 
-fn path_to(from: &[(u32, Step)], mut number: u32, last: Step) -> Vec<Step> {
-    let mut way = vec![last];
+fn path_to(predecessors: &[(u32, Step)], mut number: u32, last: Step) -> Vec<Step> {
+    let mut path = vec![last];
     while number != 0 {
-        let (before, step) = from[number as usize];
-        way.push(step);
+        let (before, step) = predecessors[number as usize];
+        path.push(step);
         number = before;
     }
-    way.reverse();
-    way
+    path.reverse();
+    path
 }
 
 /// Replays a path and returns a description of each step.
-pub fn describe_path(config: &Config, way: &[Step]) -> Vec<String> {
+pub fn describe_path(config: &Config, path: &[Step]) -> Vec<String> {
     let (mut lines, mut ms) = (Vec::new(), 0.0);
     let mut store = Store::new(config.clone(), true);
     let Ok(mut world) = World::settled(&mut store) else { return lines };
-    for &step in way {
+    for &step in path {
         lines.push(format!("{ms:>8.0} ms  {step}"));
         ms += if step == Step::Tick { config.tick_ns() as f64 / 1e6 } else { 0.0 };
         if let Err(violation) = world.step(&mut store, step, &mut Some(&mut lines)) {
-            lines.push(format!("BROKEN: {}: {}", violation.invariant, violation.text));
+            lines.push(format!("VIOLATION: {violation}"));
         }
     }
     lines

@@ -4,49 +4,48 @@ use std::fmt;
 
 use clap::ValueEnum;
 
-/// Index of one of the two hosts: 0 for host a and 1 for host b.
-pub type HostIndex = u8;
+use crate::network::{HostIndex, Link, NetworkFault, name};
 
-/// A state transition. In-flight reports are identified by their position, where 0 is the older one.
+/// A state transition. In-flight reports are identified by their link and position, where 0 is the older one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Half a heartbeat passes.
     Tick,
-    /// A host receives a report, which overtakes any reports sent before it.
-    Receive(HostIndex, u8),
+    /// A host receives a report, which overtakes any reports sent before it on the same link.
+    Receive(Link, u8),
+    /// A host receives the latest report of each peer in one batch.
+    ReceiveAll(HostIndex),
     /// An agent's timer fires.
     Wake(HostIndex),
     /// A kernel carries out its oldest request.
     Commit(HostIndex),
     /// An agent that was paused reads a reply from its kernel.
     ReadKernelReply(HostIndex),
-    /// The operator drains host a.
-    Drain,
-    /// The operator resumes host a.
-    Resume,
-    /// Fault: a report to this host is lost.
-    Lose(HostIndex, u8),
-    /// Fault: a report to this host is duplicated. The original arrives on time, and the copy is delayed arbitrarily.
-    Double(HostIndex, u8),
+    /// The operator drains the host that owned the slice at first.
+    Drain(HostIndex),
+    /// The operator resumes that host.
+    Resume(HostIndex),
+    /// Fault: a report is lost.
+    Lose(Link, u8),
+    /// Fault: a report is duplicated. The original arrives on time, and the copy is delayed arbitrarily.
+    Duplicate(Link, u8),
     /// The delayed duplicate arrives.
-    DeliverDuplicate(HostIndex),
-    /// Fault: reports from the other host no longer reach this host.
-    Cut(HostIndex),
-    /// Fault: this host no longer receives any frames.
-    Isolate(HostIndex),
-    /// Frames reach this host again.
-    RestoreLink(HostIndex),
+    DeliverDuplicate(Link),
+    /// Fault: a network fault begins.
+    Disconnect(NetworkFault),
+    /// A network fault ends.
+    Reconnect(NetworkFault),
     /// Fault: an agent is paused.
     Pause(HostIndex),
     /// The agent resumes after a pause.
     Continue(HostIndex),
-    /// Fault: an agent crashes. The flag specifies whether the kernel still completes the pending requests.
+    /// Fault: an agent crashes. The flag specifies whether the kernel still completes its oldest request.
     Crash(HostIndex, bool),
     /// An agent is restarted.
     Restart(HostIndex),
     /// Fault: a kernel reports a failure for its oldest request. The flag specifies whether it applied the request
     /// anyway.
-    Refuse(HostIndex, bool),
+    Reject(HostIndex, bool),
 }
 
 /// A kind of fault.
@@ -55,30 +54,37 @@ pub enum FaultKind {
     /// A report is lost.
     Loss,
     /// A report is duplicated, and the copy is delayed arbitrarily.
-    Double,
-    /// The link temporarily fails in one direction.
+    Duplicate,
+    /// A kernel rejects a change.
+    Rejection,
+    /// The link between two hosts temporarily fails in one direction.
     Cut,
     /// A host temporarily receives no frames at all.
-    Deaf,
-    /// An agent is paused temporarily.
-    Pause,
+    NoFrames,
+    /// A host temporarily receives no reports from either peer (three hosts only).
+    Inbound,
+    /// A host's reports temporarily reach neither peer (three hosts only).
+    Outbound,
+    /// A host is temporarily cut off from both peers in both directions (three hosts only).
+    Partition,
     /// An agent crashes and is restarted.
     Crash,
-    /// A kernel rejects a change.
-    Refusal,
+    /// An agent is paused temporarily.
+    Pause,
 }
 
 impl FaultKind {
-    /// All kinds, in ascending order of the number of states they produce.
-    pub const ALL: [FaultKind; 7] = [
-        FaultKind::Loss,
-        FaultKind::Double,
-        FaultKind::Refusal,
-        FaultKind::Cut,
-        FaultKind::Deaf,
-        FaultKind::Crash,
-        FaultKind::Pause,
-    ];
+    /// Returns the kinds that can occur in a cluster of this size.
+    pub fn all(hosts: u8) -> Vec<FaultKind> {
+        let needs_three = |kind: &Self| matches!(kind, Self::Inbound | Self::Outbound | Self::Partition);
+        Self::value_variants().iter().copied().filter(|kind| hosts > 2 || !needs_three(kind)).collect()
+    }
+}
+
+impl fmt::Display for FaultKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to_possible_value().map_or(Ok(()), |value| f.write_str(value.get_name()))
+    }
 }
 
 impl Step {
@@ -86,54 +92,60 @@ impl Step {
     pub fn fault(self) -> Option<FaultKind> {
         match self {
             Step::Lose(..) => Some(FaultKind::Loss),
-            Step::Double(..) => Some(FaultKind::Double),
-            Step::Cut(_) => Some(FaultKind::Cut),
-            Step::Isolate(_) => Some(FaultKind::Deaf),
+            Step::Duplicate(..) => Some(FaultKind::Duplicate),
+            Step::Disconnect(NetworkFault::Cut(_)) => Some(FaultKind::Cut),
+            Step::Disconnect(NetworkFault::NoFrames(_)) => Some(FaultKind::NoFrames),
+            Step::Disconnect(NetworkFault::Inbound(_)) => Some(FaultKind::Inbound),
+            Step::Disconnect(NetworkFault::Outbound(_)) => Some(FaultKind::Outbound),
+            Step::Disconnect(NetworkFault::Partition(_)) => Some(FaultKind::Partition),
             Step::Pause(_) => Some(FaultKind::Pause),
             Step::Crash(..) => Some(FaultKind::Crash),
-            Step::Refuse(..) => Some(FaultKind::Refusal),
+            Step::Reject(..) => Some(FaultKind::Rejection),
+            _ => None,
+        }
+    }
+
+    /// Returns the step's place in [`Schedule::Fixed`](crate::config::Schedule::Fixed), lowest first, if it is routine
+    /// work of an agent or a kernel.
+    ///
+    /// Kernels go first, so that a host that wrongly acquires the slice accepts it before the owner hears its claim.
+    pub fn routine_rank(self) -> Option<u8> {
+        match self {
+            Step::Commit(_) | Step::ReadKernelReply(_) => Some(0),
+            Step::Receive(..) | Step::ReceiveAll(_) => Some(1),
+            Step::Wake(_) => Some(2),
             _ => None,
         }
     }
 }
 
-/// Returns the other host.
-pub fn other(who: HostIndex) -> HostIndex {
-    1 - who
-}
-
-/// Returns the name of a host.
-pub fn name(who: HostIndex) -> &'static str {
-    ["a", "b"][usize::from(who)]
-}
-
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let which = |n: u8| ["older", "newer"][usize::from(n.min(1))];
+        let position = |n: u8| ["first", "second"][usize::from(n.min(1))];
         match *self {
             Step::Tick => write!(f, "half a heartbeat passes"),
-            Step::Receive(to, n) => write!(f, "{} hears the {} report", name(to), which(n)),
-            Step::Wake(who) => write!(f, "{} wakes", name(who)),
-            Step::Commit(who) => write!(f, "the kernel of {} does what it was asked for", name(who)),
-            Step::ReadKernelReply(who) => write!(f, "{} reads its kernel's answer", name(who)),
-            Step::Drain => write!(f, "the operator drains a"),
-            Step::Resume => write!(f, "the operator resumes a"),
-            Step::Lose(to, n) => write!(f, "FAULT: the {} report to {} is lost", which(n), name(to)),
-            Step::Double(to, n) => write!(f, "FAULT: the {} report to {} is doubled", which(n), name(to)),
-            Step::DeliverDuplicate(to) => write!(f, "{} hears the double", name(to)),
-            Step::Cut(to) => write!(f, "FAULT: reports do not reach {} any more", name(to)),
-            Step::Isolate(to) => write!(f, "FAULT: nothing reaches {} any more", name(to)),
-            Step::RestoreLink(to) => write!(f, "{} is reached again", name(to)),
-            Step::Pause(who) => write!(f, "FAULT: the agent of {} is stopped", name(who)),
-            Step::Continue(who) => write!(f, "the agent of {} goes on", name(who)),
-            Step::Crash(who, goes_on) => {
-                let kernel = if goes_on { "; its kernel finishes what it began" } else { "" };
-                write!(f, "FAULT: the agent of {} dies{kernel}", name(who))
+            Step::Receive(link, n) => write!(f, "the {} report {link} arrives", position(n)),
+            Step::ReceiveAll(host) => write!(f, "{} reads the reports that have arrived", name(host)),
+            Step::Wake(host) => write!(f, "the timer of {} fires", name(host)),
+            Step::Commit(host) => write!(f, "the kernel of {} applies a request", name(host)),
+            Step::ReadKernelReply(host) => write!(f, "{} reads its kernel's reply", name(host)),
+            Step::Drain(host) => write!(f, "the operator drains {}", name(host)),
+            Step::Resume(host) => write!(f, "the operator resumes {}", name(host)),
+            Step::Lose(link, n) => write!(f, "FAULT: the {} report {link} is lost", position(n)),
+            Step::Duplicate(link, n) => write!(f, "FAULT: the {} report {link} is duplicated", position(n)),
+            Step::DeliverDuplicate(link) => write!(f, "the duplicate {link} arrives"),
+            Step::Disconnect(fault) => write!(f, "FAULT: {fault}"),
+            Step::Reconnect(fault) => write!(f, "end of the fault in which {fault}"),
+            Step::Pause(host) => write!(f, "FAULT: the agent of {} is paused", name(host)),
+            Step::Continue(host) => write!(f, "the agent of {} continues", name(host)),
+            Step::Crash(host, completes) => {
+                let kernel = if completes { ", and its kernel completes a pending request" } else { "" };
+                write!(f, "FAULT: the agent of {} crashes{kernel}", name(host))
             }
-            Step::Restart(who) => write!(f, "the agent of {} is started", name(who)),
-            Step::Refuse(who, done) => {
-                let done = if done { ", but has done it" } else { "" };
-                write!(f, "FAULT: the kernel of {} says that it refuses{done}", name(who))
+            Step::Restart(host) => write!(f, "the agent of {} starts", name(host)),
+            Step::Reject(host, applied) => {
+                let applied = if applied { ", but has applied it" } else { "" };
+                write!(f, "FAULT: the kernel of {} rejects a change{applied}", name(host))
             }
         }
     }

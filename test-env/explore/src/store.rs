@@ -12,10 +12,18 @@ use onemac_core::node::Node;
 use onemac_core::report::{HostState, Report, Stamp};
 use onemac_core::view::{Cluster, View, ViewId};
 
-use crate::config::{Config, SERVICE, Violation};
+use crate::config::{Config, SERVICE};
 use crate::fingerprint::Fingerprinter;
 use crate::host::{Host, HostEvent, KernelRequest};
-use crate::step::{HostIndex, name};
+use crate::invariants::Violation;
+use crate::network::{Link, MAX_HOSTS, MAX_LINKS, index_of};
+use crate::numbering::{Numbering, Reference};
+
+/// Initial limit on the number of stored host states, which corresponds to a few gigabytes.
+const MAX_STORED_HOSTS: usize = 300_000;
+
+/// Placeholder for any report that its receiver would ignore as stale.
+pub const STALE: u32 = u32::MAX - 1;
 
 /// Properties of a host that the invariants and the possible next steps depend on.
 #[derive(Clone, Copy, Debug)]
@@ -28,14 +36,13 @@ pub struct HostProperties {
     pub due: bool,
     /// Whether the kernel replied while the agent was paused.
     pub has_kernel_reply: bool,
-    /// The kernel's oldest pending request, if any. The flags specify whether it is a change and whether it has reached
-    /// the maximum delay.
-    pub pending_request: Option<(bool, bool)>,
+    /// The kernel's oldest pending request, if any.
+    pub pending_request: Option<PendingRequest>,
     /// Whether the kernel accepts the slice.
     pub accepts: bool,
-    /// Whether the kernel relays the slice to the other host.
-    pub relays: bool,
-    /// Whether the kernel accepts packets that the other host relays.
+    /// For each host, whether the kernel relays the slice to it.
+    pub relays_to: [bool; MAX_HOSTS],
+    /// Whether the kernel accepts packets that another host relays.
     pub accepts_relayed: bool,
     /// Whether the agent agrees with all hosts that it knows of and no slice is moving.
     pub settled: bool,
@@ -43,43 +50,40 @@ pub struct HostProperties {
     pub accepts_unclaimed: bool,
 }
 
+/// Properties of a request that a kernel has not handled yet.
+#[derive(Clone, Copy, Debug)]
+pub struct PendingRequest {
+    /// Whether it changes slice states, and is not just a renewal.
+    pub is_change: bool,
+    /// Whether it has reached the maximum delay.
+    pub is_overdue: bool,
+}
+
 /// An interned host state, with its derived properties and the reports that it refers to.
 struct StoredHost {
-    name: u64,
+    fingerprint: u64,
     host: Host,
-    facts: HostProperties,
-    stamps: Vec<(HostIndex, ReportNumber)>,
-    /// The last report that the agent received from the other host.
-    heard: ReportNumber,
+    properties: HostProperties,
+    references: Vec<Reference>,
+    /// The last report that the agent received from each peer.
+    received: [Stamp; MAX_HOSTS],
 }
 
 /// An interned report, with the reports that it refers to.
 struct StoredReport {
-    name: u64,
+    fingerprint: u64,
+    link: Link,
     report: Arc<Report>,
-    stamps: Vec<(HostIndex, ReportNumber)>,
+    references: Vec<Reference>,
 }
-
-/// Initial limit on the number of stored host states, which corresponds to a few gigabytes.
-const HOSTS_MAX: usize = 300_000;
-
-/// Placeholder for any report that its receiver would ignore as stale.
-pub const STALE: u32 = u32::MAX - 1;
-
-/// Incarnation and sequence number of a report.
-pub type ReportNumber = (u64, u64);
-
-/// For each host, the sorted list of its reports that may still be compared or acknowledged, and the last one that the
-/// other host has received.
-pub type LiveReports = [(Vec<ReportNumber>, ReportNumber); 2];
 
 /// Result of an event on a host.
 #[derive(Debug)]
 pub struct Transition {
     /// Index of the host state after the event.
     pub host: u32,
-    /// Reports that the host sent, in order.
-    pub sent: Vec<u32>,
+    /// Reports that the host sent, in order, each with its link.
+    pub sent: Vec<(Link, u32)>,
     /// An event that should only occur as the result of a fault, if there was one.
     pub fault_event: Option<String>,
     /// Log of the agent's decisions, if requested.
@@ -108,54 +112,58 @@ impl Hasher for FastHasher {
         self.0 = mixed ^ mixed >> 32;
     }
 
-    fn write_u128(&mut self, name: u128) {
-        self.0 = name as u64;
+    fn write_u128(&mut self, fingerprint: u128) {
+        self.0 = fingerprint as u64;
     }
 }
 
 /// A map with the fast hasher.
 type Map<K, V> = HashMap<K, V, BuildHasherDefault<FastHasher>>;
 
-type Transitions = Vec<Result<Transition, Violation>>;
-
-/// Maps fingerprints to indices.
-type IndexByFingerprint = Map<u128, u32>;
-
 /// Interned host states and reports, and a cache of the transitions between them.
 pub struct Store {
     /// Parameters of the exploration.
     pub config: Config,
-    writer: Fingerprinter,
-    hosts: (IndexByFingerprint, Vec<StoredHost>),
-    /// Current limit on the number of stored host states.
-    most: usize,
-    reports: (IndexByFingerprint, Vec<StoredReport>),
-    live: (Map<LiveReports, u32>, Vec<LiveReports>),
-    live_scratch: LiveReports,
     cluster: Cluster,
+    fingerprinter: Fingerprinter,
+    hosts: Vec<StoredHost>,
+    host_indices: Map<u128, u32>,
+    /// Current limit on the number of stored host states.
+    max_hosts: usize,
+    reports: Vec<StoredReport>,
+    report_indices: Map<u128, u32>,
     views: RefCell<HashMap<ViewId, View>>,
-    turns: (Map<(u32, HostEvent), u32>, Transitions),
+    transitions: Vec<Result<Transition, Violation>>,
+    transition_indices: Map<(u32, HostEvent), u32>,
     /// Whether transitions log the agents' decisions.
     tracing: bool,
-    renamed: Map<(u32, u32), u32>,
+    /// The numbering of the state that is being renumbered.
+    numbering: Numbering,
+    /// The result of renumbering a host, by its index, whether time advances, and a digest of its new numbers.
+    renumbered_hosts: Map<(u32, bool, u64), u32>,
+    /// The result of renumbering a report, by its index and a digest of its new numbers.
+    renumbered_reports: Map<(u32, u64), u32>,
 }
 
 impl Store {
-    /// Creates an empty store. `tells` enables logging of the agents' decisions.
+    /// Creates an empty store. `tracing` enables logging of the agents' decisions.
     pub fn new(config: Config, tracing: bool) -> Self {
         Store {
-            writer: Fingerprinter::new(&config),
+            fingerprinter: Fingerprinter::new(&config),
             cluster: config.cluster(),
             config,
-            hosts: Default::default(),
-            most: HOSTS_MAX,
-            reports: Default::default(),
-            live: Default::default(),
-            live_scratch: LiveReports::default(),
+            hosts: Vec::new(),
+            host_indices: Map::default(),
+            max_hosts: MAX_STORED_HOSTS,
+            reports: Vec::new(),
+            report_indices: Map::default(),
             views: RefCell::default(),
-            turns: Default::default(),
+            transitions: Vec::new(),
+            transition_indices: Map::default(),
             tracing,
-            renamed: Map::default(),
+            numbering: Numbering::default(),
+            renumbered_hosts: Map::default(),
+            renumbered_reports: Map::default(),
         }
     }
 
@@ -163,206 +171,221 @@ impl Store {
     /// to.
     pub fn collect_garbage<'w>(
         &mut self,
-        worlds: impl Iterator<Item = (&'w mut [u32; 2], impl Iterator<Item = &'w mut u32>)>,
+        worlds: impl Iterator<Item = (&'w mut [u32], impl Iterator<Item = &'w mut u32>)>,
     ) {
-        if self.hosts.1.len() < self.most {
+        if self.hosts.len() < self.max_hosts {
             return;
         }
         let before = std::mem::replace(self, Store::new(self.config.clone(), self.tracing));
         self.views = before.views;
         for (hosts, reports) in worlds {
-            *hosts = hosts.map(|host| self.intern_host(before.hosts.1[host as usize].host.clone()));
+            for host in hosts {
+                *host = self.intern_host(before.hosts[*host as usize].host.clone());
+            }
             for report in reports.filter(|report| **report != STALE) {
-                *report = self.intern_report(Arc::clone(&before.reports.1[*report as usize].report));
+                let stored = &before.reports[*report as usize];
+                *report = self.intern_report(stored.link, Arc::clone(&stored.report));
             }
         }
-        self.most = self.most.max(self.hosts.1.len() * 2);
+        self.max_hosts = self.max_hosts.max(self.hosts.len() * 2);
     }
 
-    /// Returns the fingerprints of the given hosts and reports, from which a state's fingerprint is computed.
-    pub fn fingerprints(&self, hosts: [u32; 2], reports: [Option<u32>; 6]) -> [u64; 8] {
-        let [a, b] = hosts.map(|host| self.hosts.1[host as usize].name);
-        let [c, d, e, f, g, h] = reports.map(|report| match report {
-            None => 0,
-            Some(STALE) => 1,
-            Some(report) => self.reports.1[report as usize].name,
-        });
-        [a, b, c, d, e, f, g, h]
+    /// Returns the fingerprint of a host.
+    pub fn host_fingerprint(&self, host: u32) -> u64 {
+        self.hosts[host as usize].fingerprint
+    }
+
+    /// Returns the fingerprint of a report.
+    pub fn report_fingerprint(&self, report: u32) -> u64 {
+        if report == STALE { 0 } else { self.reports[report as usize].fingerprint }
     }
 
     /// Returns the derived properties of a host.
     pub fn properties(&self, host: u32) -> HostProperties {
-        self.hosts.1[host as usize].facts
+        self.hosts[host as usize].properties
     }
 
     /// Interns a host state and returns its index.
     pub fn intern_host(&mut self, host: Host) -> u32 {
-        let named = self.writer.host(&host, &self.config);
-        let (places, hosts) = &mut self.hosts;
-        *places.entry(named).or_insert_with(|| {
-            let mut stamps = Vec::new();
-            let mut tell = |who: &str, stamp| stamps.push(number(who, stamp));
-            if let Some(node) = &host.node {
-                node.visit_stamps(&mut tell);
-                if let Some(view) = node.view() {
-                    self.views.borrow_mut().entry(view.id).or_insert_with(|| view.clone());
-                }
+        let fingerprint = self.fingerprinter.host(&host, &self.config);
+        if let Some(&index) = self.host_indices.get(&fingerprint) {
+            return index;
+        }
+        let mut references = host.references();
+        let mut received = [Stamp::default(); MAX_HOSTS];
+        if let Some(node) = &host.node {
+            if let Some(view) = node.view() {
+                self.views.borrow_mut().entry(view.id).or_insert_with(|| view.clone());
             }
-            let (checkpoint, incarnation) = &host.left;
-            checkpoint.iter().for_each(|checkpoint| checkpoint.visit_stamps(&mut tell));
-            tell(name(host.who), Stamp { incarnation: *incarnation, seq: 0 });
-            let heard = stamps.iter().filter(|_| host.node.is_some()).filter(|(who, _)| *who != host.who);
-            let heard = heard.map(|&(_, number)| number).max().unwrap_or_default();
-            hosts.push(StoredHost {
-                name: named as u64,
-                facts: properties(&host, &self.config),
-                host,
-                stamps,
-                heard,
-            });
-            hosts.len() as u32 - 1
-        })
+            for (report, stamp) in node.peer_reports() {
+                received[usize::from(index_of(&report.host))] = stamp;
+                self.add_view_members(report, &mut references);
+            }
+        }
+        references.sort_unstable();
+        references.dedup();
+        let (index, properties) = (self.hosts.len() as u32, properties(&host, &self.config));
+        self.hosts.push(StoredHost {
+            fingerprint: fingerprint as u64,
+            host,
+            properties,
+            references,
+            received,
+        });
+        self.host_indices.insert(fingerprint, index);
+        index
     }
 
     /// Interns a report and returns its index.
-    fn intern_report(&mut self, report: Arc<Report>) -> u32 {
-        let named = self.writer.value(&report);
-        let (places, reports) = &mut self.reports;
-        *places.entry(named).or_insert_with(|| {
-            let mut stamps = vec![number(&report.host, report.stamp)];
-            stamps.extend(report.heard.iter().map(|(who, stamp)| number(who, *stamp)));
-            let views = self.views.borrow();
-            let members = report.view.and_then(|view| views.get(&view)).into_iter().flat_map(|v| &v.members);
-            stamps.extend(
-                members.map(|(who, member)| number(who, Stamp { incarnation: member.incarnation, seq: 0 })),
-            );
-            reports.push(StoredReport { name: named as u64, report, stamps });
-            reports.len() as u32 - 1
-        })
+    fn intern_report(&mut self, link: Link, report: Arc<Report>) -> u32 {
+        let fingerprint = self.fingerprinter.value(&(link.to, &report));
+        if let Some(&index) = self.report_indices.get(&fingerprint) {
+            return index;
+        }
+        let mut references = vec![Reference::Report(link, report.stamp)];
+        references.extend(report.heard.values().map(|&ack| Reference::Report(link.reverse(), ack)));
+        self.add_view_members(&report, &mut references);
+        let index = self.reports.len() as u32;
+        self.reports.push(StoredReport { fingerprint: fingerprint as u64, link, report, references });
+        self.report_indices.insert(fingerprint, index);
+        index
+    }
+
+    /// Adds the incarnations in the view that a report votes for. If they were forgotten, renumbering could turn an
+    /// outdated view into the current one.
+    fn add_view_members(&self, report: &Report, references: &mut Vec<Reference>) {
+        let views = self.views.borrow();
+        for (name, member) in report.view.iter().flat_map(|id| &views[id].members) {
+            references.push(Reference::Incarnation(index_of(name), member.incarnation));
+        }
     }
 
     /// Applies an event to a host, using the cached result if there is one.
-    pub fn transition(&mut self, host: u32, what: HostEvent) -> Result<&Transition, Violation> {
-        let place = match self.turns.0.get(&(host, what)) {
-            Some(&place) => place,
+    pub fn transition(&mut self, host: u32, event: HostEvent) -> Result<&Transition, Violation> {
+        let index = match self.transition_indices.get(&(host, event)) {
+            Some(&index) => index,
             None => {
-                let turn = self.compute_transition(host, what);
-                self.turns.1.push(turn);
-                let place = self.turns.1.len() as u32 - 1;
-                self.turns.0.insert((host, what), place);
-                place
+                let (index, transition) =
+                    (self.transitions.len() as u32, self.compute_transition(host, event));
+                self.transitions.push(transition);
+                self.transition_indices.insert((host, event), index);
+                index
             }
         };
-        self.turns.1[place as usize].as_ref().map_err(Clone::clone)
+        self.transitions[index as usize].as_ref().map_err(Clone::clone)
     }
 
-    fn compute_transition(&mut self, from: u32, what: HostEvent) -> Result<Transition, Violation> {
-        let mut host = self.hosts.1[from as usize].host.clone();
-        let heard = match what {
-            HostEvent::Receive(report, _) if report != STALE => {
-                Some(Arc::clone(&self.reports.1[report as usize].report))
+    fn compute_transition(&mut self, from: u32, event: HostEvent) -> Result<Transition, Violation> {
+        let mut host = self.hosts[from as usize].host.clone();
+        let received = match event {
+            HostEvent::Receive(reports, _) => {
+                let fresh = reports.into_iter().flatten().filter(|&report| report != STALE);
+                fresh.map(|report| Arc::clone(&self.reports[report as usize].report)).collect()
             }
-            _ => None,
+            _ => Vec::new(),
         };
-        let made = host.handle_event(&self.config, what, heard, self.tracing)?;
-        if let HostEvent::Advance(live, _) = what {
-            let live = &self.live.1[live as usize];
-            host.renumber(&|who, stamp| rename(live, who, stamp), &|view| self.rename_view(live, view));
-        }
-        for view in made.views {
+        let output = host.handle_event(&self.config, event, received, self.tracing)?;
+        for view in output.views {
             self.views.borrow_mut().entry(view.id).or_insert(view);
         }
         let host = self.intern_host(host);
-        let sent = made.sent.into_iter().map(|report| self.intern_report(Arc::new(report))).collect();
-        Ok(Transition { host, sent, fault_event: made.fault_event, trace: made.trace.unwrap_or_default() })
-    }
-
-    /// Returns whether two host states refer to the same reports.
-    pub fn refer_to_same_reports(&self, one: u32, other: u32) -> bool {
-        self.hosts.1[one as usize].stamps == self.hosts.1[other as usize].stamps
+        let sent =
+            output.sent.into_iter().map(|(link, report)| (link, self.intern_report(link, Arc::new(report))));
+        let sent = sent.collect();
+        Ok(Transition {
+            host,
+            sent,
+            fault_event: output.fault_event,
+            trace: output.trace.unwrap_or_default(),
+        })
     }
 
     /// Returns whether a host would ignore a report as stale.
     pub fn is_stale(&self, host: u32, report: u32) -> bool {
-        report == STALE || self.reports.1[report as usize].stamps[0].1 <= self.hosts.1[host as usize].heard
+        report == STALE || {
+            let StoredReport { link, report, .. } = &self.reports[report as usize];
+            report.stamp <= self.hosts[host as usize].received[usize::from(link.from)]
+        }
     }
 
-    /// Collects the report numbers that these hosts and reports refer to, so that they can be renumbered.
-    ///
-    /// Renumbering preserves only their order. States that differ only in how many reports were sent earlier are
-    /// equivalent, because a host's next report is always ordered after all previous ones: it has a higher sequence
-    /// number or a later incarnation.
-    pub fn live_reports(&mut self, hosts: [u32; 2], reports: impl Iterator<Item = u32>) -> u32 {
-        let live = &mut self.live_scratch;
-        live.iter_mut().for_each(|(numbers, _)| numbers.clear());
-        let hosts = hosts.map(|host| &self.hosts.1[host as usize]);
+    /// Computes new numbers for a state with these hosts and reports, which [`Self::renumber_host`] and
+    /// [`Self::renumber_report`] then apply.
+    pub fn start_renumbering(&mut self, hosts: &[u32], reports: impl Iterator<Item = u32>) {
+        let hosts = || hosts.iter().map(|&host| &self.hosts[host as usize]);
         let reports = reports.filter(|&report| report != STALE);
-        let reports = reports.flat_map(|report| &self.reports.1[report as usize].stamps);
-        let stamps = hosts.iter().flat_map(|host| &host.stamps).chain(reports);
-        stamps.for_each(|&(who, number)| live[usize::from(who)].0.push(number));
-        (live[0].1, live[1].1) = (hosts[1].heard, hosts[0].heard);
-        for (live, _) in live.iter_mut() {
-            live.sort_unstable();
-            live.dedup();
+        let in_reports = reports.flat_map(|report| &self.reports[report as usize].references);
+        let mut delivered = [Stamp::default(); MAX_LINKS];
+        for stored in hosts() {
+            for link in Link::inbound(stored.host.index, self.config.hosts) {
+                delivered[link.index()] = stored.received[usize::from(link.from)];
+            }
         }
-        let (places, all) = &mut self.live;
-        if let Some(&place) = places.get(live) {
-            return place;
+        self.numbering.reset(hosts().flat_map(|host| &host.references).chain(in_reports), delivered);
+    }
+
+    /// Returns the index of a host after renumbering. If `tick` is set, its clock also advances by half a heartbeat.
+    pub fn renumber_host(&mut self, index: u32, tick: bool) -> u32 {
+        let stored = &self.hosts[index as usize];
+        let live =
+            |link| self.numbering.live_reports(link).iter().map(move |&it| Reference::Report(link, it));
+        let own = Link::outbound(stored.host.index, self.config.hosts).flat_map(live);
+        let key = (index, tick, self.digest(stored.references.iter().copied().chain(own)));
+        if let Some(&renumbered) = self.renumbered_hosts.get(&key) {
+            return renumbered;
         }
-        all.push(live.clone());
-        places.insert(live.clone(), all.len() as u32 - 1);
-        all.len() as u32 - 1
+        let mut host = stored.host.clone();
+        if tick {
+            host.tick(&self.config);
+        }
+        host.renumber(&self.config, &self.numbering, &|view| self.rename_view(view));
+        let renumbered = self.intern_host(host);
+        self.renumbered_hosts.insert(key, renumbered);
+        renumbered
     }
 
     /// Returns the index of a report after renumbering.
-    pub fn renumber_report(&mut self, report: u32, live: u32) -> u32 {
-        if report == STALE {
-            return report;
+    pub fn renumber_report(&mut self, index: u32) -> u32 {
+        if index == STALE {
+            return index;
         }
-        if let Some(&renamed) = self.renamed.get(&(report, live)) {
-            return renamed;
+        let stored = &self.reports[index as usize];
+        let key = (index, self.digest(stored.references.iter().copied()));
+        if let Some(&renumbered) = self.renumbered_reports.get(&key) {
+            return renumbered;
         }
-        let mut new = (*self.reports.1[report as usize].report).clone();
-        let names = &self.live.1[live as usize];
-        new.stamp = rename(names, &new.host, new.stamp);
-        new.heard.iter_mut().for_each(|(who, stamp)| *stamp = rename(names, who, *stamp));
-        new.view = new.view.map(|view| self.rename_view(names, view));
-        let renamed = self.intern_report(Arc::new(new));
-        self.renamed.insert((report, live), renamed);
-        renamed
+        let (link, mut report) = (stored.link, (*stored.report).clone());
+        report.stamp = self.numbering.stamp(link, report.stamp);
+        report.heard.values_mut().for_each(|ack| *ack = self.numbering.stamp(link.reverse(), *ack));
+        report.view = report.view.map(|view| self.rename_view(view));
+        let renumbered = self.intern_report(link, Arc::new(report));
+        self.renumbered_reports.insert(key, renumbered);
+        renumbered
+    }
+
+    /// Returns a hash of the old and new numbers of these incarnations and reports.
+    fn digest(&self, references: impl Iterator<Item = Reference>) -> u64 {
+        let mut hasher = FastHasher::default();
+        references.for_each(|reference| match reference {
+            Reference::Incarnation(host, old) => hasher.write_u64(self.numbering.incarnation(host, old) + 1),
+            Reference::Report(link, old) => {
+                let new = self.numbering.stamp(link, old);
+                let numbers = [link.index() as u64, old.incarnation, old.seq, new.incarnation, new.seq];
+                hasher.write_u64(numbers.into_iter().fold(1, |packed, number| packed << 12 | number));
+            }
+        });
+        hasher.finish()
     }
 
     /// Renumbers the incarnations in a view and returns the view's new ID.
-    fn rename_view(&self, live: &LiveReports, view: ViewId) -> ViewId {
+    fn rename_view(&self, view: ViewId) -> ViewId {
         let mut members = self.views.borrow()[&view].members.clone();
-        for (who, member) in &mut members {
-            member.incarnation =
-                rename(live, who, Stamp { incarnation: member.incarnation, seq: 0 }).incarnation;
+        for (name, member) in &mut members {
+            member.incarnation = self.numbering.incarnation(index_of(name), member.incarnation);
         }
         let view = View::new(&self.cluster, members);
         let id = view.id;
         self.views.borrow_mut().entry(id).or_insert(view);
         id
-    }
-}
-
-fn number(who: &str, stamp: Stamp) -> (HostIndex, ReportNumber) {
-    (HostIndex::from(who == name(1)), (stamp.incarnation, stamp.seq))
-}
-
-/// Returns a report's new number, based on how many live reports lie between it and the last one received. Zero is left
-/// unchanged.
-fn rename(live: &LiveReports, who: &str, stamp: Stamp) -> Stamp {
-    /// An offset that exceeds the number of live reports in one incarnation.
-    const MIDDLE: usize = 16;
-    let (who, (incarnation, seq)) = number(who, stamp);
-    let (live, heard) = &live[usize::from(who)];
-    let lives = live.chunk_by(|a, b| a.0 == b.0).filter(|life| 0 < life[0].0 && life[0].0 < incarnation);
-    let before = |seq| live.iter().filter(|n| n.0 == incarnation && 0 < n.1 && n.1 < seq).count();
-    let middle = if heard.0 == incarnation && heard.1 > 0 { MIDDLE - before(heard.1) } else { 1 };
-    Stamp {
-        incarnation: lives.count() as u64 + u64::from(incarnation > 0),
-        seq: if seq == 0 { 0 } else { (middle + before(seq)) as u64 },
     }
 }
 
@@ -376,13 +399,12 @@ fn properties(host: &Host, config: &Config) -> HostProperties {
         awake: host.active_node().is_some(),
         due: host.active_node().is_some_and(|node| node.next_deadline() <= now),
         has_kernel_reply: !host.kernel_replies.is_empty(),
-        pending_request: host
-            .kernel
-            .queue
-            .front()
-            .map(|(at, work)| (matches!(work, KernelRequest::Apply { .. }), host.tick - at >= config.slow)),
+        pending_request: host.kernel.queue.front().map(|(at, request)| PendingRequest {
+            is_change: matches!(request, KernelRequest::Apply { .. }),
+            is_overdue: host.tick - at >= config.max_delay,
+        }),
         accepts,
-        relays: host.relays(now),
+        relays_to: std::array::from_fn(|to| host.relays_to(to as u8, now)),
         accepts_relayed: host.kernel.is_active_in(now, |held| held.incoming.clone()),
         settled: node.is_some_and(|node| {
             node.is_settled() && matches!(node.state(), HostState::Serving | HostState::Draining)

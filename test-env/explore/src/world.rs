@@ -1,395 +1,370 @@
-//! Models two hosts and the links between them, including the possible steps, their effects and the invariants.
+//! Models the hosts and the reports in flight between them: the possible steps and their effects.
 
-use onemac_core::node::Partition;
-
-use crate::config::Violation;
+use crate::config::Schedule;
 use crate::fingerprint;
 use crate::host::{Host, HostEvent};
-use crate::step::{FaultKind, HostIndex, Step, name, other};
-use crate::store::{STALE, Store};
+use crate::invariants::{self, Counters, Invariant, Violation};
+use crate::network::{HostIndex, Link, MAX_HOSTS, MAX_LINKS, Network, NetworkFault, name};
+use crate::step::{FaultKind, Step};
+use crate::store::{HostProperties, STALE, Store};
 
-/// Maximum number of in-flight reports per direction. A third report displaces the oldest one. Each report supersedes
-/// all earlier ones, so an overtaken report is ignored on arrival and can be treated as lost.
+/// Maximum number of in-flight reports per link. A third report displaces the oldest one. Each report supersedes all
+/// earlier ones, so an overtaken report is ignored on arrival and can be treated as lost.
 const MAX_IN_FLIGHT: usize = 2;
 
-/// Number of ticks after a two-way partition during which split brain is tolerated. This is the time needed for a
-/// heartbeat to arrive and for a kernel to release the slice.
-const PARTITION_GRACE_TICKS: u8 = 8;
-
-/// Which frames reach a host.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reach {
-    All,
-    NoReports,
-    Nothing,
-}
-
-/// Counters used to check the invariants, one per invariant. They do not affect any step.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Counts {
-    /// Remaining ticks during which split brain is tolerated because of a partition.
-    apart: u8,
-    /// Number of ticks for which the cluster has not settled although no fault was active.
-    unsettled: u8,
-}
-
-impl Counts {
-    /// Returns the stricter value of each counter. The result violates an invariant whenever either input does.
-    pub fn stricter(self, other: Counts) -> Counts {
-        Counts { apart: self.apart.min(other.apart), unsettled: self.unsettled.max(other.unsettled) }
-    }
-}
+/// Where the agents' decisions are logged, if anywhere.
+pub type Trace<'a> = Option<&'a mut Vec<String>>;
 
 /// State of the whole model. Hosts and reports are represented by their indices in the [`Store`].
 #[derive(Clone, Copy, Debug)]
 pub struct World {
-    hosts: [u32; 2],
-    /// In-flight reports to each host, oldest first, each with its age in ticks.
-    to: [[Option<(u32, u8)>; MAX_IN_FLIGHT]; 2],
-    late: [Option<u32>; 2],
-    reach: [Reach; 2],
+    host_count: u8,
+    hosts: [u32; MAX_HOSTS],
+    /// In-flight reports on each link, oldest first, each with its age in ticks.
+    in_flight: [[Option<(u32, u8)>; MAX_IN_FLIGHT]; MAX_LINKS],
+    /// The delayed duplicate on each link.
+    duplicates: [Option<u32>; MAX_LINKS],
+    network: Network,
     /// Number of faults that may still be injected.
     faults_left: u8,
     /// Bitmask of the fault kinds that may not be injected again.
-    used_fault_kinds: u8,
+    used_fault_kinds: u16,
+    /// The host that owned the slice at first, which is the one that the operator drains and resumes.
+    first_owner: HostIndex,
     /// Number of admin commands that the operator has issued.
     commands: u8,
-    pub(crate) counts: Counts,
+    pub(crate) counters: Counters,
 }
 
 impl World {
-    /// Returns a world in which both hosts have started together and reached agreement.
+    /// Returns a world in which all hosts have started together and reached agreement.
     pub fn settled(store: &mut Store) -> Result<World, Violation> {
-        let hosts = [0, 1].map(|who| store.intern_host(Host::new(who)));
         let mut world = World {
-            hosts,
-            to: [[None; MAX_IN_FLIGHT]; 2],
-            late: [None; 2],
-            reach: [Reach::All; 2],
+            host_count: store.config.hosts,
+            hosts: [0; MAX_HOSTS],
+            in_flight: [[None; MAX_IN_FLIGHT]; MAX_LINKS],
+            duplicates: [None; MAX_LINKS],
+            network: Network::default(),
             faults_left: store.config.faults,
             used_fault_kinds: 0,
+            first_owner: 0,
             commands: 0,
-            counts: Counts { apart: 0, unsettled: 0 },
+            counters: Counters::default(),
         };
-        // No host is serving at first. `carry_out` does not check the invariants, so this is not reported as an outage.
-        for who in [0, 1] {
-            world.carry_out(store, Step::Restart(who), &mut None)?;
+        for host in 0..world.host_count {
+            world.hosts[usize::from(host)] = store.intern_host(Host::new(host));
+        }
+        // No host is serving at first. `apply` does not check the invariants, so this is not reported as an outage.
+        for host in 0..world.host_count {
+            world.apply(store, Step::Restart(host), &mut None)?;
         }
         // Run long enough for all startup effects to subside.
         for _ in 0..u16::from(store.config.recovery_bound_ticks()) * 3 {
-            while let Some(step) = world.next_normal_step(store) {
-                world.carry_out(store, step, &mut None)?;
+            while let Some(step) = world.next_routine_step(store) {
+                world.apply(store, step, &mut None)?;
             }
-            world.carry_out(store, Step::Tick, &mut None)?;
+            world.apply(store, Step::Tick, &mut None)?;
         }
-        match world.is_settled(store) {
-            true => Ok(world),
-            false => Err(violation("everything heals", "no agreement after a common start")),
+        let hosts = &world.properties(store)[..usize::from(world.host_count)];
+        match invariants::owners(hosts).next().filter(|_| invariants::is_settled(hosts)) {
+            Some(first_owner) => Ok(World { first_owner, ..world }),
+            None => Err(Invariant::Recovery.violated("no agreement after a common start")),
         }
+    }
+
+    fn hosts(&self) -> &[u32] {
+        &self.hosts[..usize::from(self.host_count)]
+    }
+
+    /// Returns the properties of each host. Entries beyond the number of hosts are meaningless.
+    fn properties(&self, store: &Store) -> [HostProperties; MAX_HOSTS] {
+        self.hosts.map(|host| store.properties(host))
     }
 
     /// Returns the store indices of the hosts and of all in-flight reports.
-    pub(crate) fn indices_mut(&mut self) -> (&mut [u32; 2], impl Iterator<Item = &mut u32>) {
-        let ways = self.to.as_flattened_mut().iter_mut().flatten().map(|way| &mut way.0);
-        (&mut self.hosts, ways.chain(self.late.iter_mut().flatten()))
+    pub(crate) fn indices_mut(&mut self) -> (&mut [u32], impl Iterator<Item = &mut u32>) {
+        let in_flight = self.in_flight.as_flattened_mut().iter_mut().flatten().map(|(report, _)| report);
+        let reports = in_flight.chain(self.duplicates.iter_mut().flatten());
+        (&mut self.hosts[..usize::from(self.host_count)], reports)
     }
 
-    /// Returns the state's fingerprint. States with the same fingerprint are equivalent, except for their [`Counts`].
+    /// Returns the state's fingerprint. States with the same fingerprint are equivalent, except for their [`Counters`].
     /// With a billion states, the probability of a collision is one in forty.
     pub fn fingerprint(&self, store: &Store) -> u64 {
-        let [[a, b], [c, d]] = self.to.map(|ways| ways.map(|way| way.map(|(report, _)| report)));
-        let names = store.fingerprints(self.hosts, [a, b, c, d, self.late[0], self.late[1]]);
-        let ages = self.to.as_flattened().iter().map(|way| way.map_or(0, |(_, age)| age));
-        let small = [self.reach[0] as u8, self.reach[1] as u8, self.faults_left, self.commands];
-        let small = small.into_iter().chain([self.used_fault_kinds]).chain(ages);
-        let mut text = [0; 73];
-        text.iter_mut()
-            .zip(names.into_iter().flat_map(u64::to_le_bytes).chain(small))
-            .for_each(|(to, b)| *to = b);
-        fingerprint::fingerprint(&text) as u64
+        let (mut bytes, mut length) = ([0; 256], 0);
+        let mut write = |more: &[u8]| {
+            bytes[length..length + more.len()].copy_from_slice(more);
+            length += more.len();
+        };
+        write(&self.network.to_bytes());
+        write(&self.used_fault_kinds.to_le_bytes());
+        write(&[self.faults_left, self.commands]);
+        self.hosts().iter().for_each(|&host| write(&store.host_fingerprint(host).to_le_bytes()));
+        let duplicates = self.duplicates.iter().map(|report| report.map(|report| (report, 0)));
+        for (entry, slot) in self.in_flight.as_flattened().iter().copied().chain(duplicates).zip(0..) {
+            if let Some((report, age)) = entry {
+                write(&[slot, age]);
+                write(&store.report_fingerprint(report).to_le_bytes());
+            }
+        }
+        fingerprint::fingerprint(&bytes[..length]) as u64
     }
 
     /// Collects the steps that are currently possible.
     pub fn steps(&self, store: &Store, steps: &mut Vec<Step>) {
-        let mut tick = true;
-        for who in [0, 1] {
-            let i = usize::from(who);
-            let host = store.properties(self.hosts[i]);
-            if let Some((_, overdue)) = host.pending_request {
-                steps.push(Step::Commit(who));
-                tick &= !overdue;
-            }
-            if host.awake {
-                if host.has_kernel_reply {
-                    steps.push(Step::ReadKernelReply(who));
-                    tick = false;
-                }
-                for (n, &(_, age)) in self.to[i].iter().flatten().enumerate() {
-                    steps.push(Step::Receive(who, n as u8));
-                    tick &= u64::from(age) < store.config.slow;
-                }
-                if host.due {
-                    steps.push(Step::Wake(who));
-                    tick = false;
-                }
-                if self.late[i].is_some() {
-                    steps.push(Step::DeliverDuplicate(who));
-                }
-            }
-            if self.reach[i] != Reach::All {
-                steps.push(Step::RestoreLink(who));
-            }
-            match (host.runs, host.awake) {
-                (false, _) => steps.push(Step::Restart(who)),
-                (true, false) => steps.push(Step::Continue(who)),
-                _ => {}
-            }
+        steps.clear();
+        let mut may_tick = true;
+        for host in 0..self.host_count {
+            may_tick &= self.host_steps(store, host, steps);
         }
-        if store.config.commands && self.commands < 2 && store.properties(self.hosts[0]).awake {
-            steps.push(if self.commands == 0 { Step::Drain } else { Step::Resume });
+        if store.config.schedule == Schedule::Fixed {
+            let first = first_routine_step(steps);
+            steps.retain(|&step| step.routine_rank().is_none() || Some(step) == first);
+        }
+        if !self.network.is_healthy() {
+            let active = NetworkFault::all(self.host_count).filter(|&fault| self.network.has(fault));
+            steps.extend(active.map(Step::Reconnect));
+        }
+        let owner = self.first_owner;
+        if store.config.commands
+            && self.commands < 2
+            && store.properties(self.hosts[usize::from(owner)]).awake
+        {
+            steps.push(if self.commands == 0 { Step::Drain(owner) } else { Step::Resume(owner) });
         }
         if self.faults_left > 0 {
-            let from = steps.len();
-            self.faults(store, steps);
-            let mut n = 0;
-            steps.retain(|step| {
-                n += 1;
-                n <= from || step.fault().is_some_and(|kind| self.may_happen(store, kind))
-            });
+            self.fault_steps(store, steps);
+            steps.retain(|step| step.fault().is_none_or(|kind| self.may_inject(store, kind)));
         }
-        if tick {
+        if may_tick {
             steps.push(Step::Tick);
         }
     }
 
-    fn may_happen(&self, store: &Store, kind: FaultKind) -> bool {
+    /// Collects the steps of one host's agent and kernel, and returns whether all of them can wait for the next tick.
+    fn host_steps(&self, store: &Store, index: HostIndex, steps: &mut Vec<Step>) -> bool {
+        let host = store.properties(self.hosts[usize::from(index)]);
+        let mut can_wait = true;
+        if let Some(request) = host.pending_request {
+            steps.push(Step::Commit(index));
+            can_wait &= !request.is_overdue;
+        }
+        if !host.awake {
+            steps.push(if host.runs { Step::Continue(index) } else { Step::Restart(index) });
+            return can_wait;
+        }
+        if host.has_kernel_reply {
+            steps.push(Step::ReadKernelReply(index));
+            can_wait = false;
+        }
+        for link in Link::inbound(index, self.host_count) {
+            for (&(_, age), n) in self.in_flight[link.index()].iter().flatten().zip(0..) {
+                let step = match store.config.schedule {
+                    Schedule::Reports => Step::Receive(link, n),
+                    Schedule::Reads | Schedule::Fixed => Step::ReceiveAll(index),
+                };
+                if !steps.contains(&step) {
+                    steps.push(step);
+                }
+                can_wait &= u64::from(age) < store.config.max_delay;
+            }
+            if self.duplicates[link.index()].is_some() {
+                steps.push(Step::DeliverDuplicate(link));
+            }
+        }
+        if host.due {
+            steps.push(Step::Wake(index));
+        }
+        can_wait && !host.due
+    }
+
+    fn may_inject(&self, store: &Store, kind: FaultKind) -> bool {
         self.faults_left > 0
             && store.config.kinds.contains(&kind)
             && self.used_fault_kinds & 1 << kind as u8 == 0
     }
 
-    fn faults(&self, store: &Store, steps: &mut Vec<Step>) {
-        for who in [0, 1] {
-            let i = usize::from(who);
-            let host = store.properties(self.hosts[i]);
-            for n in 0..self.to[i].iter().flatten().count() as u8 {
-                steps.push(Step::Lose(who, n));
-                if self.late[i].is_none() {
-                    steps.push(Step::Double(who, n));
+    fn fault_steps(&self, store: &Store, steps: &mut Vec<Step>) {
+        let links = || (0..self.host_count).flat_map(|to| Link::inbound(to, self.host_count));
+        for link in links() {
+            for n in 0..self.in_flight[link.index()].iter().flatten().count() as u8 {
+                steps.push(Step::Lose(link, n));
+                if self.duplicates[link.index()].is_none() {
+                    steps.push(Step::Duplicate(link, n));
                 }
             }
-            if self.reach[i] == Reach::All {
-                steps.extend([Step::Cut(who), Step::Isolate(who)]);
-            }
+        }
+        let cuts_more = |fault: &NetworkFault| links().any(|it| fault.cuts(it) && self.network.is_up(it));
+        steps.extend(NetworkFault::all(self.host_count).filter(cuts_more).map(Step::Disconnect));
+        for (&host, index) in self.hosts().iter().zip(0..) {
+            let host = store.properties(host);
             if host.awake {
-                steps.extend([Step::Pause(who), Step::Crash(who, false)]);
+                steps.extend([Step::Pause(index), Step::Crash(index, false)]);
                 if host.pending_request.is_some() {
-                    steps.push(Step::Crash(who, true));
+                    steps.push(Step::Crash(index, true));
                 }
             }
-            if host.runs && host.pending_request.is_some_and(|(change, _)| change) {
-                steps.extend([Step::Refuse(who, false), Step::Refuse(who, true)]);
+            if host.runs && host.pending_request.is_some_and(|request| request.is_change) {
+                steps.extend([Step::Reject(index, false), Step::Reject(index, true)]);
             }
         }
     }
 
-    /// Returns the next step that is not a fault, a command or a tick.
-    fn next_normal_step(&self, store: &Store) -> Option<Step> {
+    fn next_routine_step(&self, store: &Store) -> Option<Step> {
         let mut steps = Vec::new();
         self.steps(store, &mut steps);
-        let usual = |s: &Step| {
-            matches!(s, Step::Receive(..) | Step::Wake(_) | Step::Commit(_) | Step::ReadKernelReply(_))
-        };
-        steps.into_iter().find(usual)
+        first_routine_step(&steps)
     }
 
-    /// Performs one of the [`World::steps`] and checks the invariants. Events are logged to `story`, if given.
-    pub fn step(
-        &mut self,
-        store: &mut Store,
-        step: Step,
-        story: &mut Option<&mut Vec<String>>,
-    ) -> Result<(), Violation> {
+    /// Performs one of the [`World::steps`] and checks the invariants.
+    pub fn step(&mut self, store: &mut Store, step: Step, trace: &mut Trace<'_>) -> Result<(), Violation> {
         if let Some(kind) = step.fault() {
             self.faults_left -= 1;
-            self.used_fault_kinds |= u8::from(store.config.once) << kind as u8;
+            self.used_fault_kinds |= u16::from(store.config.once) << kind as u8;
         }
         let before = *self;
-        self.carry_out(store, step, story)?;
-        let alike = |i: usize| store.refer_to_same_reports(before.hosts[i], self.hosts[i]);
-        let same = (self.to, self.late) == (before.to, before.late) && alike(0) && alike(1);
-        if step != Step::Tick && !same {
-            self.renumber(store, false)?;
+        self.apply(store, step, trace)?;
+        let is_unchanged = (self.hosts, self.in_flight, self.duplicates)
+            == (before.hosts, before.in_flight, before.duplicates);
+        if step != Step::Tick && !is_unchanged {
+            self.renumber(store, false);
         }
-        self.check_invariants(store)
+        let hosts = &self.properties(store)[..usize::from(self.host_count)];
+        self.counters.check(&store.config, hosts, self.faults_left == store.config.faults)
     }
 
-    fn carry_out(
+    fn apply(&mut self, store: &mut Store, step: Step, trace: &mut Trace<'_>) -> Result<(), Violation> {
+        let (host, event) = match step {
+            Step::Tick => {
+                self.renumber(store, true);
+                let hosts = &self.properties(store)[..usize::from(self.host_count)];
+                self.counters.tick(self.network, hosts);
+                return Ok(());
+            }
+            Step::Lose(link, n) => {
+                self.take(link, n);
+                return Ok(());
+            }
+            Step::Duplicate(link, n) => {
+                let original = self.in_flight[link.index()][usize::from(n)];
+                self.duplicates[link.index()] = original.map(|(report, _)| report);
+                return Ok(());
+            }
+            Step::Disconnect(fault) | Step::Reconnect(fault) => {
+                self.network.set(fault, step == Step::Disconnect(fault));
+                return Ok(());
+            }
+            Step::Receive(link, n) => {
+                // This report overtakes any that were sent before it.
+                let report = (0..=n).filter_map(|_| self.take(link, 0)).last();
+                (link.to, HostEvent::Receive([report, None], self.network.delivers_frames(link.to)))
+            }
+            Step::ReceiveAll(host) => {
+                let mut reports = [None; MAX_HOSTS - 1];
+                for (report, link) in reports.iter_mut().zip(Link::inbound(host, self.host_count)) {
+                    *report = self.take(link, 0);
+                }
+                (host, HostEvent::Receive(reports, self.network.delivers_frames(host)))
+            }
+            Step::DeliverDuplicate(link) => {
+                self.counters.restart_recovery();
+                (link.to, HostEvent::Receive([self.duplicates[link.index()].take(), None], false))
+            }
+            Step::Wake(host) => (host, HostEvent::Wake(self.network.delivers_frames(host))),
+            Step::Commit(host) => (host, HostEvent::Commit { applied: true, ok: true }),
+            Step::Reject(host, applied) => (host, HostEvent::Commit { applied, ok: false }),
+            Step::ReadKernelReply(host) => (host, HostEvent::ReadKernelReply),
+            Step::Drain(host) | Step::Resume(host) => {
+                self.commands += 1;
+                self.counters.restart_recovery();
+                (host, HostEvent::Command(step == Step::Drain(host)))
+            }
+            Step::Pause(host) => (host, HostEvent::Pause),
+            Step::Continue(host) => (host, HostEvent::Continue),
+            Step::Crash(host, completes) => {
+                for link in Link::inbound(host, self.host_count) {
+                    self.in_flight[link.index()] = [None; MAX_IN_FLIGHT];
+                }
+                (host, HostEvent::Crash(completes))
+            }
+            Step::Restart(host) => (host, HostEvent::Restart),
+        };
+        self.apply_to_host(store, host, event, trace)
+    }
+
+    /// Applies an event to a host, and puts the reports that it sends in flight.
+    fn apply_to_host(
         &mut self,
         store: &mut Store,
-        step: Step,
-        story: &mut Option<&mut Vec<String>>,
+        from: HostIndex,
+        event: HostEvent,
+        trace: &mut Trace<'_>,
     ) -> Result<(), Violation> {
-        let (who, what) = match step {
-            Step::Tick => return self.advance_time(store),
-            Step::Lose(to, n) => {
-                self.take(to, n);
-                return Ok(());
-            }
-            Step::Double(to, n) => {
-                self.late[usize::from(to)] =
-                    self.to[usize::from(to)][usize::from(n)].map(|(report, _)| report);
-                return Ok(());
-            }
-            Step::Cut(to) | Step::Isolate(to) | Step::RestoreLink(to) => {
-                self.reach[usize::from(to)] = match step {
-                    Step::Cut(_) => Reach::NoReports,
-                    Step::Isolate(_) => Reach::Nothing,
-                    _ => Reach::All,
-                };
-                return Ok(());
-            }
-            Step::Receive(to, n) => {
-                // This report overtakes any that were sent before it.
-                let heard = self.take(to, n);
-                for _ in 0..n {
-                    self.take(to, 0);
-                }
-                let Some((report, _)) = heard else { return Ok(()) };
-                (to, HostEvent::Receive(report, self.hears_frames(to)))
-            }
-            Step::DeliverDuplicate(to) => {
-                self.counts.unsettled = 0;
-                let Some(report) = self.late[usize::from(to)].take() else { return Ok(()) };
-                (to, HostEvent::Receive(report, false))
-            }
-            Step::Wake(who) => (who, HostEvent::Wake(self.hears_frames(who))),
-            Step::Commit(who) => (who, HostEvent::Commit(true, true)),
-            Step::Refuse(who, done) => (who, HostEvent::Commit(done, false)),
-            Step::ReadKernelReply(who) => (who, HostEvent::ReadKernelReply),
-            Step::Drain | Step::Resume => {
-                self.commands += 1;
-                self.counts.unsettled = 0;
-                (0, HostEvent::Command(step == Step::Drain))
-            }
-            Step::Pause(who) => (who, HostEvent::Pause),
-            Step::Continue(who) => (who, HostEvent::Continue),
-            Step::Crash(who, goes_on) => {
-                self.to[usize::from(who)] = [None; MAX_IN_FLIGHT];
-                (who, HostEvent::Crash(goes_on))
-            }
-            Step::Restart(who) => (who, HostEvent::Restart),
-        };
-        let to = usize::from(other(who));
-        let reaches = self.reach[to] == Reach::All && store.properties(self.hosts[to]).runs;
-        let undisturbed = self.faults_left == store.config.faults;
-        let turn = store.transition(self.hosts[usize::from(who)], what)?;
-        self.hosts[usize::from(who)] = turn.host;
-        if let Some(story) = story {
-            story.extend(turn.trace.iter().map(|line| format!("{:>13}{} {line}", "", name(who))));
+        let running = self.properties(store).map(|host| host.runs);
+        let (schedule, undisturbed) = (store.config.schedule, self.faults_left == store.config.faults);
+        let transition = store.transition(self.hosts[usize::from(from)], event)?;
+        self.hosts[usize::from(from)] = transition.host;
+        if let Some(trace) = trace {
+            trace.extend(transition.trace.iter().map(|line| format!("{:>13}{} {line}", "", name(from))));
         }
-        if let Some(lapse) = turn.fault_event.as_ref().filter(|_| undisturbed) {
-            return Err(violation("without a fault no lease lapses", lapse));
+        if let Some(event) = transition.fault_event.as_ref().filter(|_| undisturbed) {
+            return Err(Invariant::NoFalseAlarm.violated(event));
         }
-        for &report in turn.sent.iter().filter(|_| reaches) {
-            if self.to[to].iter().all(Option::is_some) {
-                self.take(other(who), 0);
-            }
-            if let Some(free) = self.to[to].iter_mut().find(|way| way.is_none()) {
-                *free = Some((report, 0));
+        for &(link, report) in &transition.sent {
+            if running[usize::from(link.to)] && self.network.is_up(link) {
+                self.send(link, report, schedule);
             }
         }
         Ok(())
     }
 
-    /// Removes an in-flight report to a host.
-    fn take(&mut self, to: HostIndex, n: u8) -> Option<(u32, u8)> {
-        let ways = &mut self.to[usize::from(to)];
-        let taken = ways[usize::from(n)].take();
-        ways[usize::from(n)..].rotate_left(1);
-        taken
+    fn send(&mut self, link: Link, report: u32, schedule: Schedule) {
+        let queue = &mut self.in_flight[link.index()];
+        if schedule != Schedule::Reports {
+            // The report inherits the age of the one that it replaces, so that a read cannot be put off forever.
+            queue[0] = Some((report, queue[0].map_or(0, |(_, age)| age)));
+        } else if let Some(free) = queue.iter_mut().find(|entry| entry.is_none()) {
+            *free = Some((report, 0));
+        } else {
+            queue[0] = Some((report, 0));
+            queue.rotate_left(1);
+        }
     }
 
-    /// Returns whether the host receives frames. Routers and clients are assumed to send some at all times.
-    fn hears_frames(&self, who: HostIndex) -> bool {
-        self.reach[usize::from(who)] != Reach::Nothing
+    /// Removes an in-flight report from a link.
+    fn take(&mut self, link: Link, n: u8) -> Option<u32> {
+        let queue = &mut self.in_flight[link.index()][usize::from(n)..];
+        let taken = queue[0].take();
+        queue.rotate_left(1);
+        taken.map(|(report, _)| report)
     }
 
-    /// Renumbers the reports so that equivalent states use the same numbers.
-    fn renumber(&mut self, store: &mut Store, tick: bool) -> Result<(), Violation> {
+    /// Renumbers the reports so that equivalent states use the same numbers. If `tick` is set, time also advances.
+    fn renumber(&mut self, store: &mut Store, tick: bool) {
         // An agent can only mistake an old report for a new one after a crash.
-        let may_die = self.may_happen(store, FaultKind::Crash);
-        for (late, &host) in self.late.iter_mut().zip(&self.hosts) {
-            *late = late.map(|late| {
-                match !may_die && store.properties(host).runs && store.is_stale(host, late) {
-                    true => STALE,
-                    false => late,
+        if !self.may_inject(store, FaultKind::Crash) {
+            for (duplicates, &host) in self.duplicates.chunks_mut(MAX_HOSTS - 1).zip(&self.hosts) {
+                for report in duplicates.iter_mut().flatten() {
+                    if store.properties(host).runs && store.is_stale(host, *report) {
+                        *report = STALE;
+                    }
                 }
-            });
+            }
         }
-        let ways = self.to.as_flattened().iter().flatten().map(|way| way.0);
-        let live = store.live_reports(self.hosts, ways.chain(self.late.into_iter().flatten()));
-        self.indices_mut().1.for_each(|report| *report = store.renumber_report(*report, live));
-        for (_, age) in self.to.as_flattened_mut().iter_mut().flatten() {
-            *age = (*age + u8::from(tick)).min(store.config.slow as u8);
+        for (_, age) in self.in_flight.as_flattened_mut().iter_mut().flatten() {
+            *age = (*age + u8::from(tick)).min(store.config.max_delay as u8);
         }
-        for host in &mut self.hosts {
-            *host = store.transition(*host, HostEvent::Advance(live, tick))?.host;
+        let mut before = *self;
+        let (hosts, reports) = before.indices_mut();
+        store.start_renumbering(hosts, reports.map(|report| *report));
+        let (hosts, reports) = self.indices_mut();
+        reports.for_each(|report| *report = store.renumber_report(*report));
+        for host in hosts {
+            *host = store.renumber_host(*host, tick);
         }
-        Ok(())
-    }
-
-    /// Advances the time by half a heartbeat.
-    fn advance_time(&mut self, store: &mut Store) -> Result<(), Violation> {
-        self.renumber(store, true)?;
-        self.counts.apart = match self.reach.iter().all(|&reach| reach != Reach::All) {
-            true => PARTITION_GRACE_TICKS,
-            false => self.counts.apart.saturating_sub(1),
-        };
-        let is_faulty = self.reach.iter().any(|&reach| reach != Reach::All)
-            || self.hosts.iter().any(|&host| !store.properties(host).awake);
-        self.counts.unsettled =
-            if is_faulty || self.is_settled(store) { 0 } else { self.counts.unsettled + 1 };
-        Ok(())
-    }
-
-    /// Whether both hosts agree and the slice has one owner.
-    fn is_settled(&self, store: &Store) -> bool {
-        let [a, b] = self.serves(store);
-        self.hosts.iter().all(|&host| store.properties(host).settled) && a != b
-    }
-
-    /// Returns which hosts serve the slice. A host serves it if its kernel accepts it either directly or relayed from
-    /// the other host.
-    fn serves(&self, store: &Store) -> [bool; 2] {
-        let [a, b] = self.hosts.map(|host| store.properties(host));
-        [a.accepts || b.relays && a.accepts_relayed, b.accepts || a.relays && b.accepts_relayed]
-    }
-
-    /// Checks the invariants that must hold in every state.
-    fn check_invariants(&self, store: &Store) -> Result<(), Violation> {
-        let [a, b] = self.serves(store);
-        let excused = self.counts.apart > 0 && store.config.partition == Partition::Serve;
-        if a && b && !excused {
-            return Err(violation("never two owners", "both serve the slice"));
-        }
-        if self.faults_left == store.config.faults && !a && !b {
-            return Err(violation("without a fault somebody serves", "nobody does"));
-        }
-        if let Some(who) =
-            [0, 1].into_iter().find(|&who| store.properties(self.hosts[usize::from(who)]).accepts_unclaimed)
-        {
-            let text = format!("{} accepts what its agent does not know of", name(who));
-            return Err(violation("words cover deeds", &text));
-        }
-        if self.counts.unsettled > store.config.recovery_bound_ticks() {
-            let text = format!("not settled {} ticks after the last fault or command", self.counts.unsettled);
-            return Err(violation("everything heals", &text));
-        }
-        Ok(())
     }
 }
 
-fn violation(invariant: &'static str, text: &str) -> Violation {
-    Violation { invariant, text: text.into() }
+fn first_routine_step(steps: &[Step]) -> Option<Step> {
+    steps.iter().copied().filter(|step| step.routine_rank().is_some()).min_by_key(|step| step.routine_rank())
 }

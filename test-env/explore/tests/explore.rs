@@ -1,48 +1,41 @@
 //! Small exhaustive searches, and checks that disabling a protocol rule is detected. `test-env/explore-all` runs larger
 //! searches.
 
-use std::time::Duration;
-
 use onemac_core::node::{Mutation, Partition};
-use onemac_core::time::Timing;
-use onemac_explore::config::Config;
+use onemac_explore::config::{Config, Schedule};
+use onemac_explore::invariants::Invariant;
 use onemac_explore::search::{Order, Outcome, describe_path, search};
 use onemac_explore::step::FaultKind;
 
 /// Limit on the number of states. None of these searches reaches it.
 const MAX_STATES: usize = 2_000_000;
 
-/// With this timing the safety margin is half a heartbeat, to within a thousandth, so a step that happens one tick too
-/// early is detected.
 fn config(faults: u8, kinds: &[FaultKind], commands: bool) -> Config {
-    let ms = Duration::from_millis;
-    Config {
-        timing: Timing { heartbeat: ms(110), lease: ms(550) },
-        partition: Partition::Serve,
-        mutation: None,
-        faults,
-        kinds: kinds.to_vec(),
-        once: false,
-        commands,
-        slow: 0,
-    }
+    Config { faults, kinds: kinds.to_vec(), commands, ..Config::default() }
+}
+
+/// Returns a search of three hosts with one fault and no commands.
+fn three_hosts(schedule: Schedule, kinds: &[FaultKind]) -> Config {
+    Config { hosts: 3, schedule, ..config(1, kinds, false) }
 }
 
 fn assert_invariants_hold(config: &Config) -> Outcome {
     let outcome = search(config, Order::DepthFirst, MAX_STATES, |_| {});
-    if let Some((violation, way)) = &outcome.violation {
-        panic!("{violation:?}:\n{}", describe_path(config, way).join("\n"));
+    if let Some((violation, path)) = &outcome.violation {
+        panic!("{violation}:\n{}", describe_path(config, path).join("\n"));
     }
-    assert!(outcome.exhausted, "it did not end: {outcome:?}");
+    assert!(outcome.exhausted, "the search is incomplete: {outcome:?}");
     outcome
 }
 
-fn assert_mutation_detected(rule: Mutation, config: Config) {
+/// Returns the invariant that is violated without the rule.
+fn assert_mutation_detected(rule: Mutation, config: Config) -> Invariant {
     let config = Config { mutation: Some(rule), ..config };
     let outcome = search(&config, Order::DepthFirst, MAX_STATES, |_| {});
-    let Some((violation, way)) = outcome.violation else { panic!("{rule:?} went unnoticed: {outcome:?}") };
-    let story = describe_path(&config, &way);
-    assert!(story.last().is_some_and(|line| line.contains(violation.invariant)), "{story:?}");
+    let Some((violation, path)) = outcome.violation else { panic!("{rule:?} went unnoticed: {outcome:?}") };
+    let trace = describe_path(&config, &path);
+    assert!(trace.last().is_some_and(|line| line.contains(&violation.to_string())), "{trace:?}");
+    violation.invariant
 }
 
 #[test]
@@ -60,24 +53,24 @@ fn invariants_hold_during_handover_and_reversal() {
 
 #[test]
 fn invariants_hold_with_delayed_reports_and_changes() {
-    assert_invariants_hold(&Config { slow: 1, ..config(0, &[], false) });
+    assert_invariants_hold(&Config { max_delay: 1, ..config(0, &[], false) });
 }
 
 #[test]
 #[ignore = "slow; test-env/test runs it"]
 fn invariants_hold_with_any_single_fault() {
-    assert_invariants_hold(&config(1, &FaultKind::ALL, false));
+    assert_invariants_hold(&config(1, &FaultKind::all(2), false));
 }
 
 #[test]
 fn invariants_hold_with_two_report_or_kernel_faults() {
-    assert_invariants_hold(&config(2, &[FaultKind::Loss, FaultKind::Double, FaultKind::Refusal], false));
+    assert_invariants_hold(&config(2, &[FaultKind::Loss, FaultKind::Duplicate, FaultKind::Rejection], false));
 }
 
 #[test]
 #[ignore = "slow; test-env/test runs it"]
 fn handover_survives_lost_report_or_rejected_change() {
-    assert_invariants_hold(&config(1, &[FaultKind::Loss, FaultKind::Refusal], true));
+    assert_invariants_hold(&config(1, &[FaultKind::Loss, FaultKind::Rejection], true));
 }
 
 #[test]
@@ -92,7 +85,10 @@ fn detects_premature_failure_detection() {
 
 #[test]
 fn detects_slices_acquired_without_agreement() {
-    assert_mutation_detected(Mutation::NoAgreement, config(1, &[FaultKind::Loss, FaultKind::Refusal], true));
+    assert_mutation_detected(
+        Mutation::NoAgreement,
+        config(1, &[FaultKind::Loss, FaultKind::Rejection], true),
+    );
 }
 
 #[test]
@@ -137,4 +133,41 @@ fn detects_restart_that_forgets_silent_peers() {
 #[test]
 fn detects_too_short_listening_period() {
     assert_mutation_detected(Mutation::ShortListening, config(2, &[FaultKind::Crash, FaultKind::Cut], false));
+}
+
+#[test]
+#[ignore = "slow; test-env/test runs it"]
+fn three_hosts_survive_any_single_fault() {
+    assert_invariants_hold(&three_hosts(Schedule::Fixed, &FaultKind::all(3)));
+}
+
+#[test]
+fn three_hosts_with_majority_policy_survive_partition() {
+    let config = three_hosts(Schedule::Fixed, &[FaultKind::Partition]);
+    assert_invariants_hold(&Config { partition: Partition::Majority, ..config });
+}
+
+#[test]
+#[ignore = "slow; test-env/test runs it"]
+fn three_hosts_hand_over_in_every_order_of_reads() {
+    assert_invariants_hold(&Config { hosts: 3, schedule: Schedule::Reads, ..config(0, &[], true) });
+}
+
+#[test]
+fn three_hosts_survive_lost_report_in_every_order() {
+    assert_invariants_hold(&three_hosts(Schedule::Reports, &[FaultKind::Loss]));
+}
+
+/// A host that hears neither peer declares both down, while the owner renews its lease with the third host.
+#[test]
+fn detects_unannounced_takeover_from_quorum() {
+    let config = three_hosts(Schedule::Fixed, &[FaultKind::Inbound]);
+    assert_eq!(assert_mutation_detected(Mutation::TakesOverUnannounced, config), Invariant::SingleOwner);
+}
+
+/// The same fault, but the owner disregards the announcement. This rule affects nothing but the quorum lease.
+#[test]
+fn detects_quorum_lease_that_ignores_announcement() {
+    let config = three_hosts(Schedule::Fixed, &[FaultKind::Inbound]);
+    assert_eq!(assert_mutation_detected(Mutation::IgnoreLoneHosts, config), Invariant::SingleOwner);
 }

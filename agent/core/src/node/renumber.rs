@@ -4,30 +4,31 @@
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 
 use super::lease::is_overdue;
 use super::membership::Peer;
 use super::{Checkpoint, Node};
-use crate::report::Stamp;
+use crate::report::{Report, Stamp};
 use crate::time::{Time, Timing};
 use crate::view::{Member, View, ViewId};
 
-/// Maps the stamp of a host's report to a new stamp. Earlier reports keep smaller numbers, or get equal ones if no host
-/// can distinguish them.
+/// Maps the stamp of a host's report to a new stamp, in a way that preserves their order. A sequence number of zero
+/// stands for the incarnation alone.
 pub type Rename<'a> = &'a dyn Fn(&str, Stamp) -> Stamp;
 
+/// The range of sequence numbers for each class of a host's own reports. It exceeds the number of reports that one peer
+/// may still acknowledge.
+const CLASS_SIZE: u64 = 16;
+
 impl Node {
-    /// Calls `tell` with every stored report stamp that later reports may be compared against, and the host that it
-    /// belongs to.
-    pub fn visit_stamps(&self, tell: &mut dyn FnMut(&str, Stamp)) {
-        let Stamp { incarnation, .. } = self.stamp;
-        tell(&self.me, Stamp { incarnation, seq: 0 });
-        for (name, peer) in &self.membership.peers {
-            tell(name, peer.stamp);
-            tell(&self.me, Stamp { incarnation, seq: peer.acked_seq.unwrap_or(0) });
-        }
-        self.agreement.view.iter().for_each(|view| visit_member_stamps(&view.members, tell));
-        self.checkpoints.saved.iter().for_each(|checkpoint| checkpoint.visit_stamps(tell));
+    /// Calls `visit` with every stored incarnation and every stored stamp of a peer, and the host that it belongs to.
+    pub fn visit_stamps(&self, visit: &mut dyn FnMut(&str, Stamp)) {
+        visit(&self.me, Stamp { seq: 0, ..self.stamp });
+        self.membership.peers.iter().for_each(|(name, peer)| visit(name, peer.stamp));
+        let views = self.agreement.view.iter().chain(&self.quorum.consensus);
+        views.for_each(|view| visit_member_stamps(&view.members, visit));
+        self.checkpoints.saved.iter().for_each(|checkpoint| checkpoint.visit_stamps(visit));
     }
 
     /// Returns this host's current view.
@@ -35,24 +36,22 @@ impl Node {
         self.agreement.view.as_ref()
     }
 
-    /// Renumbers all stored stamps and remaps the view IDs in the peers' reports.
+    /// Returns the latest report of each peer, with its stamp.
+    pub fn peer_reports(&self) -> impl Iterator<Item = (&Report, Stamp)> {
+        self.membership.peers.values().map(|peer| (&*peer.report, peer.stamp))
+    }
+
+    /// Renumbers everything that [`Self::visit_stamps`] visits, and remaps the view IDs in the peers' reports.
     pub fn renumber(&mut self, rename: Rename<'_>, view: &dyn Fn(ViewId) -> ViewId) {
         // Tables are recomputed on demand.
         self.agreement.tables.clear();
         // An empty entry is equivalent to a missing one.
         self.handover.handed.retain(|_, handed| !handed.is_empty());
-        let Stamp { incarnation, seq } = self.stamp;
-        let ours = |seq| rename(&self.me, Stamp { incarnation, seq }).seq;
-        (self.agreement.view_seq, self.agreement.complete_view_seq) =
-            (ours(self.agreement.view_seq), ours(self.agreement.complete_view_seq));
-        self.agreement.before_beat = ours(self.agreement.before_beat + 1) - 1;
-        self.lease.first = self.lease.first.map(ours);
-        // A report that can no longer be acknowledged gets the same number as the next one.
-        self.lease.published.retain(|&(seq, _)| ours(seq) < ours(seq + 1));
-        self.lease.published.iter_mut().for_each(|(seq, _)| *seq = ours(*seq));
         for (name, peer) in &mut self.membership.peers {
-            normalize_return_time(peer, &self.timing, self.last_step);
-            peer.acked_seq = peer.acked_seq.map(ours);
+            // With several peers, those that came back within the silence threshold are no evidence of isolation.
+            if self.cluster.hosts.len() == 2 || self.last_step >= peer.back + self.timing.silence_timeout() {
+                normalize_return_time(peer, &self.timing, self.last_step);
+            }
             peer.stamp = rename(name, peer.stamp);
             let (stamp, view) = (peer.stamp, peer.report.view.map(view));
             if (stamp, view) != (peer.report.stamp, peer.report.view) {
@@ -60,9 +59,8 @@ impl Node {
                 (report.stamp, report.view) = (stamp, view);
             }
         }
-        let next = rename(&self.me, Stamp { incarnation, seq: seq + 1 });
-        self.stamp = Stamp { seq: next.seq - 1, ..next };
-        if let Some(view) = &mut self.agreement.view {
+        self.stamp.incarnation = rename(&self.me, Stamp { seq: 0, ..self.stamp }).incarnation;
+        for view in self.agreement.view.iter_mut().chain(&mut self.quorum.consensus) {
             rename_members(&mut view.members, rename);
             *view = View::new(&self.cluster, core::mem::take(&mut view.members));
         }
@@ -70,14 +68,61 @@ impl Node {
             checkpoint.renumber(&self.me, rename);
         }
     }
+
+    /// Renumbers this incarnation's own reports. `in_transit` lists, for each peer, the sequence numbers that it may still
+    /// acknowledge. They are updated in place, and all other reports are forgotten.
+    ///
+    /// An acknowledgement is only compared with earlier ones from the same peer, and otherwise only its
+    /// [class](Self::class_of) matters. The new numbers preserve no more than that.
+    pub fn renumber_own_reports(&mut self, in_transit: &mut [(&str, Vec<&mut u64>)]) {
+        let acked = |peer: &str| self.membership.peers.get(peer).and_then(|peer| peer.acked_seq);
+        let live = |(peer, numbers): &(&str, Vec<&mut u64>)| {
+            let mut live: Vec<u64> = numbers.iter().map(|seq| **seq).chain(acked(peer)).collect();
+            live.sort_unstable();
+            live.dedup();
+            live
+        };
+        let live: Vec<Vec<u64>> = in_transit.iter().map(live).collect();
+        // The lowest live number of each class.
+        let mut classes = live.concat();
+        classes.sort_unstable();
+        classes.dedup_by_key(|seq| self.class_of(*seq));
+        let threshold = |seq: u64| (classes.partition_point(|&lowest| lowest < seq) as u64 + 1) * CLASS_SIZE;
+        let renumber = |live: &[u64], seq: u64| {
+            let lowest = classes[classes.partition_point(|&lowest| lowest <= seq) - 1];
+            threshold(lowest) + live.iter().filter(|other| (lowest..seq).contains(other)).count() as u64
+        };
+
+        let all = live.iter().flat_map(|live| live.iter().map(|&seq| (renumber(live, seq), seq)));
+        let time = |seq| self.lease.time_of(seq).filter(|&at| at != Time::default());
+        let published: BTreeMap<u64, Time> = all.filter_map(|(new, old)| Some((new, time(old)?))).collect();
+        self.lease.published = published.into_iter().collect();
+        for ((peer, numbers), live) in in_transit.iter_mut().zip(&live) {
+            numbers.iter_mut().for_each(|seq| **seq = renumber(live, **seq));
+            if let Some(peer) = self.membership.peers.get_mut(*peer) {
+                peer.acked_seq = peer.acked_seq.map(|seq| renumber(live, seq));
+            }
+        }
+        self.lease.first = self.lease.first.map(threshold);
+        self.agreement.view_seq = threshold(self.agreement.view_seq);
+        self.agreement.complete_view_seq = threshold(self.agreement.complete_view_seq);
+        self.agreement.before_beat = threshold(self.agreement.before_beat + 1) - 1;
+        self.stamp.seq = threshold(self.stamp.seq + 1) - 1;
+    }
+
+    /// Returns what this host concludes from an acknowledgement of one of its reports: when the report was published, and
+    /// which views the peer knows of.
+    fn class_of(&self, seq: u64) -> (Option<Time>, bool, bool) {
+        (self.lease.time_of(seq), seq >= self.agreement.view_seq, seq >= self.agreement.complete_view_seq)
+    }
 }
 
 impl Checkpoint {
-    /// Calls `tell` with every report stamp in the checkpoint, and the host that it belongs to.
-    pub fn visit_stamps(&self, tell: &mut dyn FnMut(&str, Stamp)) {
-        visit_member_stamps(&self.members, tell);
-        self.down.iter().for_each(|(name, stamp)| tell(name, *stamp));
-        self.known.iter().for_each(|(name, known)| tell(name, known.heard));
+    /// Calls `visit` with every report stamp in the checkpoint, and the host that it belongs to.
+    pub fn visit_stamps(&self, visit: &mut dyn FnMut(&str, Stamp)) {
+        visit_member_stamps(&self.members, visit);
+        self.down.iter().for_each(|(name, stamp)| visit(name, *stamp));
+        self.known.iter().for_each(|(name, known)| visit(name, known.heard));
     }
 
     /// Renumbers all stamps in a checkpoint of host `me`.
@@ -92,8 +137,7 @@ impl Checkpoint {
 /// Clears the time at which a peer came back, once it has been heard from for half a heartbeat.
 ///
 /// From then until it next goes silent, its reports count in any case (see `lease`). The age of its acknowledgement is
-/// also irrelevant if the peer would have taken over since. This only holds for a single peer. With several peers, the
-/// times at which they came back may show that this host is isolated.
+/// also irrelevant if the peer would have taken over since.
 fn normalize_return_time(peer: &mut Peer, timing: &Timing, now: Time) {
     if peer.heard.since(peer.back) < timing.heartbeat / 2 {
         return;
@@ -104,8 +148,8 @@ fn normalize_return_time(peer: &mut Peer, timing: &Timing, now: Time) {
     }
 }
 
-fn visit_member_stamps(members: &BTreeMap<String, Member>, tell: &mut dyn FnMut(&str, Stamp)) {
-    members.iter().for_each(|(name, m)| tell(name, Stamp { incarnation: m.incarnation, seq: 0 }));
+fn visit_member_stamps(members: &BTreeMap<String, Member>, visit: &mut dyn FnMut(&str, Stamp)) {
+    members.iter().for_each(|(name, m)| visit(name, Stamp { incarnation: m.incarnation, seq: 0 }));
 }
 
 fn rename_members(members: &mut BTreeMap<String, Member>, rename: Rename<'_>) {
