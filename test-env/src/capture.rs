@@ -1,17 +1,18 @@
 //! Packet capture on one network interface.
 
-use std::io;
+use std::io::{self, IoSliceMut};
 use std::mem::size_of;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use nix::errno::Errno;
 use nix::libc;
-use nix::sys::socket::{self as sys, LinkAddr, setsockopt, sockopt};
+use nix::sys::socket::{self as sys, ControlMessageOwned, LinkAddr, MsgFlags, setsockopt, sockopt};
+use nix::sys::time::TimeSpec;
 pub use onemac_testkit::Injector;
 use onemac_testkit::inject::packet_socket;
 use parking_lot::Mutex;
@@ -24,7 +25,7 @@ const BUFFER: usize = 32 << 20;
 /// A captured frame.
 #[derive(Clone, Debug)]
 pub struct Frame {
-    /// Time at which the frame was read, which is shortly after it passed the interface.
+    /// Time at which the frame passed the interface, according to the kernel.
     pub at: Instant,
     /// Whether this machine sent the frame.
     pub outgoing: bool,
@@ -46,14 +47,16 @@ impl Capture {
     /// # Errors
     /// Returns an error if the interface does not exist or the caller is not root.
     pub fn start(netns: &Netns, device: &str) -> Result<Self> {
+        let started = (Instant::now(), SystemTime::now());
         let socket = netns.within(|| packet_socket(device, libc::ETH_P_ALL))?;
         setsockopt(&socket, sockopt::RcvBufForce, &BUFFER).context("could not enlarge the tap's buffer")?;
+        setsockopt(&socket, sockopt::ReceiveTimestampns, &true)?;
         socket.set_read_timeout(Some(Duration::from_millis(20)))?;
         let frames = Arc::new(Mutex::new(Vec::new()));
         let stop = Arc::new(AtomicBool::new(false));
         let thread = {
             let (frames, stop) = (Arc::clone(&frames), Arc::clone(&stop));
-            thread::spawn(move || record(&socket.into(), &frames, &stop))
+            thread::spawn(move || record(&socket.into(), started, &frames, &stop))
         };
         Ok(Self { frames, stop, thread: Some(thread) })
     }
@@ -89,15 +92,16 @@ impl Drop for Capture {
 }
 
 /// Reads frames until `stop` is set and the queue is empty.
-fn record(socket: &OwnedFd, frames: &Mutex<Vec<Frame>>, stop: &AtomicBool) -> Result<()> {
+fn record(
+    socket: &OwnedFd,
+    started: (Instant, SystemTime),
+    frames: &Mutex<Vec<Frame>>,
+    stop: &AtomicBool,
+) -> Result<()> {
     let mut buffer = vec![0; 1 << 16];
     loop {
-        match sys::recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer) {
-            Ok((length, from)) => {
-                let outgoing = from.is_some_and(|from| from.pkttype() == libc::PACKET_OUTGOING);
-                let frame = Frame { at: Instant::now(), outgoing, data: buffer[..length].to_vec() };
-                frames.lock().push(frame);
-            }
+        match receive(socket, &mut buffer, started) {
+            Ok(frame) => frames.lock().push(frame),
             Err(Errno::EAGAIN | Errno::EINTR) if stop.load(Ordering::Relaxed) => break,
             Err(Errno::EAGAIN | Errno::EINTR) => {}
             // The interface went down, for example in a power cut, and may come back up.
@@ -108,6 +112,22 @@ fn record(socket: &OwnedFd, frames: &Mutex<Vec<Frame>>, stop: &AtomicBool) -> Re
     let lost = lost_frames(socket)?;
     ensure!(lost == 0, "the tap lost {lost} frames: its counts prove nothing");
     Ok(())
+}
+
+/// Reads one frame. The kernel stamps it with the wall clock, which `started` relates to the monotonic clock.
+fn receive(socket: &OwnedFd, buffer: &mut [u8], started: (Instant, SystemTime)) -> nix::Result<Frame> {
+    let (mut data, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(TimeSpec));
+    let message =
+        sys::recvmsg::<LinkAddr>(socket.as_raw_fd(), &mut data, Some(&mut control), MsgFlags::empty())?;
+    let elapsed = message.cmsgs()?.find_map(|control| match control {
+        ControlMessageOwned::ScmTimestampns(time) => {
+            Some((UNIX_EPOCH + Duration::from(time)).duration_since(started.1).unwrap_or_default())
+        }
+        _ => None,
+    });
+    let outgoing = message.address.is_some_and(|from| from.pkttype() == libc::PACKET_OUTGOING);
+    let (length, at) = (message.bytes, elapsed.map_or_else(Instant::now, |elapsed| started.0 + elapsed));
+    Ok(Frame { at, outgoing, data: buffer[..length].to_vec() })
 }
 
 /// Returns the number of frames that the kernel has dropped on this socket since it was opened. See `PACKET_STATISTICS`
