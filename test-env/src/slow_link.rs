@@ -61,7 +61,7 @@ impl SlowLink {
 
 /// Opens a socket that receives the frames arriving on an interface. Each frame comes with a header that says whether
 /// its checksum still has to be computed.
-fn open(device: &str) -> Result<Socket> {
+pub(crate) fn open(device: &str) -> Result<Socket> {
     let socket = packet_socket(device, libc::ETH_P_ALL)?;
     for option in [libc::PACKET_VNET_HDR, libc::PACKET_IGNORE_OUTGOING] {
         let on: libc::c_int = 1;

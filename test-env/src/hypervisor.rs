@@ -1,0 +1,137 @@
+//! Pauses a host as a hypervisor pauses a virtual machine, except that the host's clocks keep running.
+//!
+//! All of the host's frames pass through two threads, which can hold them back or drop them. The host's kernel cannot be
+//! stopped, but it receives nothing during a pause, and nothing that it sends gets out.
+
+use std::io::Read;
+use std::sync::{Arc, Weak};
+use std::thread;
+
+use anyhow::Result;
+use nix::sys::signal::Signal;
+use parking_lot::Mutex;
+use socket2::Socket;
+
+use crate::capture::Injector;
+use crate::host::Host;
+use crate::lab::Lab;
+use crate::numbered::{PRIORITY_ABOVE_AGENTS, set_realtime_priority};
+use crate::slow_link::open;
+
+/// The number of frames that wait for a paused host. Any further frames are dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Queue(pub usize);
+
+impl Queue {
+    /// Drops every frame.
+    pub const NONE: Self = Self(0);
+    /// Keeps every frame.
+    pub const UNLIMITED: Self = Self(usize::MAX);
+}
+
+/// The link between one host and its switch port. It stops forwarding frames when it is dropped.
+#[derive(Debug)]
+pub struct Hypervisor {
+    /// The direction from the host to the switch, and the opposite one.
+    directions: [Arc<Direction>; 2],
+    to_host: Injector,
+}
+
+#[derive(Debug)]
+struct Direction {
+    output: Socket,
+    /// The queue's limit and its frames, while the link is held.
+    held: Mutex<Option<(Queue, Vec<Vec<u8>>)>>,
+}
+
+impl Hypervisor {
+    /// Inserts the link. The host briefly loses its carrier, so do this before its agent starts. The switch port keeps its
+    /// name.
+    ///
+    /// # Errors
+    /// Returns an error if the host already has such a link.
+    pub fn insert(lab: &Lab, host: &Host) -> Result<Self> {
+        let (switch, port) = (lab.switch().netns(), host.port());
+        let (nic, uplink) = (format!("{port}-nic"), format!("{port}-uplink"));
+        switch.ip(&format!(
+            "link set {port} down nomaster\nlink set {port} name {nic}\nlink set {nic} up\n\
+             link add {port} type veth peer name {uplink}\nlink set {uplink} up\nlink set {port} master br0 up"
+        ))?;
+        if lab.config().more.contains("link: relay") {
+            lab.switch().make_strict(lab.hosts())?;
+        }
+        let (host_side, switch_side) = switch.within(|| Ok((open(&nic)?, open(&uplink)?)))?;
+        let sockets = [(host_side.try_clone()?, switch_side.try_clone()?), (switch_side, host_side)];
+        let directions = sockets.map(|(input, output)| {
+            let direction = Arc::new(Direction { output, held: Mutex::default() });
+            let weak = Arc::downgrade(&direction);
+            thread::spawn(move || forward(&input, &weak));
+            direction
+        });
+        Ok(Self { directions, to_host: Injector::open(switch, &nic)? })
+    }
+
+    /// Stops the host's agent and its link.
+    ///
+    /// # Errors
+    /// Returns an error if the host has no agent.
+    pub fn pause(&self, host: &Host, queue: Queue) -> Result<()> {
+        host.signal_agent(Signal::SIGSTOP)?;
+        self.hold(queue);
+        Ok(())
+    }
+
+    /// Ends a pause. As in a real guest, the kernel handles the queued frames before the agent runs.
+    ///
+    /// # Errors
+    /// Returns an error if the host has no agent.
+    pub fn resume(&self, host: &Host) -> Result<()> {
+        self.release();
+        host.signal_agent(Signal::SIGCONT)
+    }
+
+    /// Stops forwarding frames in both directions. The host keeps its carrier.
+    pub fn hold(&self, queue: Queue) {
+        for direction in &self.directions {
+            *direction.held.lock() = Some((queue, Vec::new()));
+        }
+    }
+
+    /// Delivers the queued frames, and forwards frames again.
+    pub fn release(&self) {
+        for direction in &self.directions {
+            // Keep the lock, so that no new frame overtakes the old ones.
+            let mut held = direction.held.lock();
+            held.take().into_iter().flat_map(|(_, frames)| frames).for_each(|frame| direction.send(&frame));
+        }
+    }
+
+    /// Sends a frame of the switch's own to the host, even while the link is held.
+    ///
+    /// # Errors
+    /// Returns an error if the host's interface is down.
+    pub fn send_to_host(&self, frame: &[u8]) -> Result<()> {
+        self.to_host.send(frame)
+    }
+}
+
+impl Direction {
+    fn send(&self, frame: &[u8]) {
+        // If the port is down, the frame is dropped.
+        let _ = self.output.send(frame);
+    }
+}
+
+fn forward(mut input: &Socket, direction: &Weak<Direction>) {
+    set_realtime_priority(PRIORITY_ABOVE_AGENTS);
+    let mut buffer = vec![0; 1 << 17];
+    while let Some(direction) = direction.upgrade() {
+        let Ok(length) = input.read(&mut buffer) else { continue };
+        let frame = &buffer[..length];
+        match &mut *direction.held.lock() {
+            None => direction.send(frame),
+            Some((Queue(limit), frames)) if frames.len() < *limit => frames.push(frame.to_vec()),
+            Some(_) => {}
+        }
+    }
+}
