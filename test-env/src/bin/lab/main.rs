@@ -10,6 +10,7 @@ mod failover;
 mod flood;
 mod floor;
 mod forward;
+mod guest_pause;
 mod handover;
 mod healing;
 mod health;
@@ -17,6 +18,7 @@ mod hostile;
 mod idle;
 mod listing;
 mod pair;
+mod pause;
 mod power_cut;
 mod queries;
 mod reject;
@@ -45,6 +47,7 @@ enum Command {
     Failover(failover::Options),
     Flood(flood::Options),
     Forward(forward::Options),
+    GuestPause(guest_pause::Options),
     Handover(handover::Options),
     Healing(healing::Options),
     Health(health::Options),
@@ -52,6 +55,7 @@ enum Command {
     Idle(idle::Options),
     Listing(listing::Options),
     Pair(pair::Options),
+    Pause(pause::Options),
     Queries(queries::Options),
     Reject(reject::Options),
     Relay(relay::Options),
@@ -81,6 +85,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Failover(options) => failover::run(options).map(success),
         Command::Flood(options) => flood::run(options).map(success),
         Command::Forward(options) => forward::run(options).map(success),
+        Command::GuestPause(options) => guest_pause::run(options),
         Command::Handover(options) => handover::run(options).map(success),
         Command::Healing(options) => healing::run(options).map(success),
         Command::Health(options) => health::run(options).map(success),
@@ -88,6 +93,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Idle(options) => idle::run(options).map(success),
         Command::Listing(options) => listing::run(options).map(success),
         Command::Pair(options) => pair::run(options).map(success),
+        Command::Pause(options) => pause::run(options),
         Command::Queries(options) => queries::run(options).map(success),
         Command::Reject(options) => reject::run(options),
         Command::Relay(options) => relay::run(options).map(success),
