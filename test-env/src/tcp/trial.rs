@@ -19,7 +19,10 @@ use crate::moves::{CompletedOperation, Kind, Operation, Operator, Script};
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Quiet period after each operation, so that its row includes connections that were disrupted at the very end of it.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
-/// Time within which a connection to a failed host must be reset.
+/// Time after a host failure from which its connections are reset: the default of `timing.reset_after`, and two
+/// heartbeats for the agents to act.
+const RESET_AFTER: Duration = Duration::from_millis(5200);
+/// Time within which a connection to a failed host must be reset, once it sends a segment after [`RESET_AFTER`].
 const RESET_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The traffic to generate during a scenario.
@@ -158,8 +161,8 @@ pub struct FailoverReport {
     pub reset: usize,
     /// Time from the failure until the other hosts had taken over its slices.
     pub failover_time: Duration,
-    /// Longest time from the first segment sent after the failover until the reset.
-    pub slowest_reset_after_failover: Duration,
+    /// Longest time until the reset, from the first segment sent after both the failover and `timing.reset_after`.
+    pub slowest_reset_after_wait: Duration,
     /// Number of clients that waited more than a second for that reset, because one of their segments arrived while
     /// slices were still moving.
     pub late_resets: usize,
@@ -189,9 +192,9 @@ impl FailoverReport {
 impl fmt::Display for FailoverReport {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { had, entangled, reset, others_broken, .. } = self;
-        let seconds = [self.failover_time, self.slowest_reset_after_failover, self.slowest_reset]
+        let seconds = [self.failover_time, self.slowest_reset_after_wait, self.slowest_reset]
             .map(|span| span.as_secs_f64());
-        let [healed, told, after_death] = seconds;
+        let [failover, after_segment, after_failure] = seconds;
         write!(
             out,
             "{reset} of {had} connections of the failed host were reset ({entangled} of clients that had another one \
@@ -199,9 +202,9 @@ impl fmt::Display for FailoverReport {
         )?;
         write!(
             out,
-            "failover took {healed:.2} s; slowest reset {told:.3} s after the first packet since then, "
+            "failover took {failover:.2} s; slowest reset {after_segment:.3} s after the first packet since `reset_after`, "
         )?;
-        write!(out, "{after_death:.2} s after the failure; afterwards: {}", self.newcomers)
+        write!(out, "{after_failure:.2} s after the failure; afterwards: {}", self.newcomers)
     }
 }
 
@@ -229,6 +232,7 @@ pub fn run_host_failure(plan: &Plan, before: &[Operation], traffic: Traffic) -> 
     lab.host(VICTIM.into()).power_off()?;
     lab.wait_settled()?;
     let healed = Instant::now();
+    let resets_due = healed.max(died + RESET_AFTER);
     let of_victim = || all().filter(|one| one.host == Some(VICTIM));
     lab.wait_until("every client of the failed host has got a reset", RECOVERY_TIMEOUT, || {
         Ok(of_victim().all(|one| one.ended.is_some()))
@@ -254,10 +258,10 @@ pub fn run_host_failure(plan: &Plan, before: &[Operation], traffic: Traffic) -> 
         entangled,
         reset: resets().count(),
         failover_time: healed - died,
-        late_resets: victims.iter().filter(|ended| ended.delay_after(healed) > RESET_DEADLINE).count(),
-        slowest_reset_after_failover: victims
+        late_resets: victims.iter().filter(|ended| ended.delay_after(resets_due) > RESET_DEADLINE).count(),
+        slowest_reset_after_wait: victims
             .iter()
-            .map(|ended| ended.delay_after(healed))
+            .map(|ended| ended.delay_after(resets_due))
             .max()
             .unwrap_or_default(),
         slowest_reset: resets()

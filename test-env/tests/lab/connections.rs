@@ -1,5 +1,5 @@
 //! Tests that neither operator actions nor failures of other hosts break connections on a live host, and that clients
-//! of a failed host are reset immediately.
+//! of a failed host are reset once `timing.reset_after` has passed.
 //!
 //! These tests are smaller in scale than `test-env/bench/connections`, which gives stronger evidence.
 
