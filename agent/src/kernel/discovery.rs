@@ -57,14 +57,14 @@ pub fn request((mac, own): Endpoint, asked: IpAddr, of: Option<MacAddr>) -> Opti
 
 /// Builds the reply to an ARP request or neighbour solicitation for a VIP, as the kernel would for this host's slices.
 /// `from` is the sender's own MAC address.
-pub fn reply(from: MacAddr, (vip, mac): (IpAddr, MacAddr), (asker, to): Endpoint) -> Option<Vec<u8>> {
+pub fn reply(from: MacAddr, (vip, mac): (IpAddr, MacAddr), (client, to): Endpoint) -> Option<Vec<u8>> {
     match (vip, to) {
         (IpAddr::V4(vip), IpAddr::V4(to)) => {
             let mut frame = arp_request(from, (mac, vip), to)?;
-            frame[..6].copy_from_slice(&asker.0);
+            frame[..6].copy_from_slice(&client.0);
             let mut arp = MutableArpPacket::new(&mut frame[ETHERNET..])?;
             arp.set_operation(ArpOperations::Reply);
-            arp.set_target_hw_addr(PnetMac::from(asker.0));
+            arp.set_target_hw_addr(PnetMac::from(client.0));
             Some(frame)
         }
         (IpAddr::V6(vip), IpAddr::V6(to)) => {
@@ -79,7 +79,7 @@ pub fn reply(from: MacAddr, (vip, mac): (IpAddr, MacAddr), (asker, to): Endpoint
             )?;
             let mut frame = icmpv6(from, (vip, to), &mut message)?;
             if !to.is_multicast() {
-                frame[..6].copy_from_slice(&asker.0);
+                frame[..6].copy_from_slice(&client.0);
             }
             Some(frame)
         }
@@ -97,20 +97,23 @@ pub fn test_reply((from, own): Endpoint, vip: IpAddr, mac: MacAddr) -> Option<Ve
 }
 
 /// Parses an ARP request or neighbour solicitation. Returns the sender and the target address.
+///
+/// The sender's MAC address is the one in the request (RFC 826; RFC 4861, 7.2.3). Routers with a virtual MAC address, and
+/// some bonds, send the frame from a different one.
 pub fn parse_request(frame: &[u8]) -> Option<(Endpoint, IpAddr)> {
     let ethernet = EthernetPacket::new(frame)?;
-    let asker = MacAddr(ethernet.get_source().octets());
     if ethernet.get_ethertype() == EtherTypes::Arp {
         let arp = ArpPacket::new(ethernet.payload())?;
-        let end = (asker, arp.get_sender_proto_addr().into());
+        let sender = (MacAddr(arp.get_sender_hw_addr().octets()), arp.get_sender_proto_addr().into());
         return (arp.get_operation() == ArpOperations::Request)
-            .then(|| (end, arp.get_target_proto_addr().into()));
+            .then(|| (sender, arp.get_target_proto_addr().into()));
     }
     let ip = Ipv6Packet::new(ethernet.payload()).filter(|_| ethernet.get_ethertype() == EtherTypes::Ipv6)?;
     let solicits = ip.get_next_header() == IpNextHeaderProtocols::Icmpv6
         && ip.payload().first() == Some(&Icmpv6Types::NeighborSolicit.0);
     let target: [u8; 16] = *ip.payload().get(8..).filter(|_| solicits)?.first_chunk()?;
-    Some(((asker, ip.get_source().into()), Ipv6Addr::from(target).into()))
+    let mac = link_layer_option(ip.payload(), SOURCE).unwrap_or_else(|| ethernet.get_source().octets());
+    Some(((MacAddr(mac), ip.get_source().into()), Ipv6Addr::from(target).into()))
 }
 
 /// Builds an ARP announcement (RFC 5227, 2.3) or unsolicited neighbour advertisement (RFC 4861, 7.2.6) that maps `vip`
@@ -218,16 +221,17 @@ pub fn parse_reply(frame: &[u8]) -> Option<(IpAddr, MacAddr)> {
         return None;
     }
     let advert = NeighborAdvertPacket::new(ip.payload())?;
-    let mac = target_mac(ip.payload().get(SOLICITATION..).unwrap_or_default());
+    let mac = link_layer_option(ip.payload(), TARGET);
     let mac = mac.unwrap_or_else(|| ethernet.get_source().octets());
     Some((advert.get_target_addr().into(), MacAddr(mac)))
 }
 
-/// Reads the target link-layer address from an advertisement's options. pnet's parser is not used because it panics on
+/// Reads the source or target link-layer address from a message's options. pnet's parser is not used because it panics on
 /// option lengths of 32 or more.
-fn target_mac(mut options: &[u8]) -> Option<[u8; 6]> {
+fn link_layer_option(message: &[u8], wanted: u8) -> Option<[u8; 6]> {
+    let mut options = message.get(SOLICITATION..)?;
     while let [kind, length, value @ ..] = options {
-        if *kind == TARGET {
+        if *kind == wanted {
             return value.first_chunk().copied();
         }
         // The length is in units of eight bytes and includes the type and length fields. A length of 0 would loop
@@ -245,6 +249,18 @@ mod tests {
 
     const MINE: MacAddr = MacAddr([2, 0, 0, 0, 0, 1]);
     const VIP4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 53);
+
+    #[test]
+    fn reply_goes_to_the_sender_in_the_request_and_not_to_the_source_of_the_frame() {
+        let (virtual_mac, port_mac) = (MacAddr([0, 0, 0x5e, 0, 1, 7]), [2, 0, 0, 0, 0, 7]);
+        for addresses in [["192.0.2.1", "192.0.2.53"], ["2001:db8::1", "2001:db8::53"]] {
+            let [router, vip] = addresses.map(|address| address.parse::<IpAddr>().unwrap());
+            let mut frame = request((virtual_mac, router), vip, None).unwrap();
+            frame[6..12].copy_from_slice(&port_mac);
+            let (sender, _) = parse_request(&frame).unwrap();
+            assert_eq!(reply(MINE, (vip, MINE), sender).unwrap()[..6], virtual_mac.0);
+        }
+    }
 
     #[test]
     fn arp_probe_has_no_sender_address() {
