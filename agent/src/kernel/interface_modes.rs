@@ -20,29 +20,35 @@ struct Mode {
     feeds_macvlans: bool,
 }
 
-/// Reads the modes of the service interface and its lower interfaces.
-fn read(service: &str) -> Vec<Mode> {
-    let mut modes: Vec<Mode> = Vec::new();
-    let mut names = vec![service.to_owned()];
+/// Returns an interface and all interfaces below it, each before its own lower interfaces. Bridge ports are skipped
+/// because they also carry other machines' frames.
+pub(super) fn stack(service: &str) -> Vec<String> {
+    let (mut found, mut names) = (Vec::new(), vec![service.to_owned()]);
     while let Some(name) = names.pop() {
-        if modes.iter().any(|mode| mode.name == name) {
+        if found.contains(&name) {
             continue;
         }
         let path = Path::new(DEVICES).join(&name);
-        let below = fs::read_dir(&path).into_iter().flatten().flatten();
-        let below =
-            below.filter_map(|file| Some(file.file_name().to_str()?.strip_prefix("lower_")?.to_owned()));
-        let is_bridge = path.join("bridge").exists();
-        if !is_bridge {
-            // Bridge ports are skipped because they also carry other machines' frames.
-            names.extend(below);
+        if !path.join("bridge").exists() {
+            let files = fs::read_dir(&path).into_iter().flatten().flatten();
+            names.extend(
+                files.filter_map(|file| Some(file.file_name().to_str()?.strip_prefix("lower_")?.to_owned())),
+            );
         }
-        let bond = fs::read_to_string(path.join("bonding/mode")).ok();
+        found.push(name);
+    }
+    found
+}
+
+/// Reads the modes of the service interface and its lower interfaces.
+fn read(service: &str) -> Vec<Mode> {
+    let mode = |name: String| {
+        let bond = fs::read_to_string(Path::new(DEVICES).join(&name).join("bonding/mode")).ok();
         let bond = bond.and_then(|mode| Some(mode.split_whitespace().next()?.to_owned()));
         let feeds_macvlans = name == service && ethtool::is_enabled(&name, ethtool::L2_FWD_OFFLOAD);
-        modes.push(Mode { name, bond, feeds_macvlans });
-    }
-    modes
+        Mode { name, bond, feeds_macvlans }
+    };
+    stack(service).into_iter().map(mode).collect()
 }
 
 /// Returns a fault for each harmful mode on the service interface or its lower interfaces.

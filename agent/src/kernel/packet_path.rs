@@ -28,7 +28,7 @@ use super::sysctl_cache::SysctlCache;
 use super::{Kernel, conntrack, not_routed, sysctl};
 use crate::config::instance::names;
 use crate::observe::conditions::codes::host::{INTERFACE_MISSING, IPV6_UNAVAILABLE};
-use crate::observe::conditions::codes::network::DATA_PATH_DOWN;
+use crate::observe::conditions::codes::network::{DATA_PATH_DOWN, LRO_ENABLED};
 use crate::observe::conditions::{ClientFault, Ipv6Fault, KernelFault};
 use crate::observe::events::{Kind, NewEvent};
 use crate::util::error::Result;
@@ -223,6 +223,11 @@ impl Kernel {
             repairs.extend(sysctls.apply(&of_service)?);
             // The macvlan's sysctls are removed with it, so they do not need to be restored.
             repairs.extend(sysctl::apply_without_saving(&of_shared)?);
+        }
+        if path.wanted.is_relay_mode() {
+            let (changes, fault) = self.sysctls.lock().disable_lro(&path.service.name);
+            repairs.extend(changes);
+            self.warnings.set(&LRO_ENABLED, fault);
         }
         self.protect_other_interfaces(&own, path)?;
         if let Some(made) = all.iter().find(|made| !made.device.up) {

@@ -1,4 +1,5 @@
-//! Reads and writes sysctls, and saves their original values so that they can be restored.
+//! Reads and writes sysctls, and saves their original values so that they can be restored. The LRO setting of NICs is
+//! saved in the same way, under the path `ethtool/DEVICE/lro`.
 //!
 //! Some sysctls need the kernel's RTNL lock, and the kernel busy-waits for it by restarting the system call. A real-time
 //! thread would then keep the lock's holder from running, so these accesses are made with normal priority.
@@ -13,6 +14,7 @@ use onemac_rules::sysctl::Sysctl;
 use serde::{Deserialize, Serialize};
 
 use super::lock::{Lock, common_file};
+use super::{ethtool, interface_modes};
 use crate::config::instance;
 use crate::observe::conditions::KernelFault;
 use crate::observe::warnings::Warnings;
@@ -80,6 +82,29 @@ impl SavedSysctls {
         Ok(changed)
     }
 
+    /// Turns off LRO on an interface and below it, as the kernel does when forwarding is enabled. Packets that the NIC has
+    /// merged cannot be sent on. Returns a description of each change, and the first failure.
+    pub fn disable_lro(&mut self, interface: &str) -> (Vec<String>, Option<KernelFault>) {
+        let (mut changed, mut fault) = (Vec::new(), None);
+        // Turning it off on a bond also changes its members, so they come first here, and last when it is restored.
+        for device in interface_modes::stack(interface).into_iter().rev() {
+            if !ethtool::lro(&device).unwrap_or(false) {
+                continue;
+            }
+            let saved = self.remember(&lro_path(&device), 1, 0).map_err(|error| error.to_string());
+            match saved.and_then(|()| ethtool::set_lro(&device, false).map_err(|error| error.to_string())) {
+                Ok(()) => {
+                    tracing::info!(
+                        "turned off large receive offload (LRO) on {device}, so that packets can be relayed"
+                    );
+                    changed.push(format!("{device} had LRO on"));
+                }
+                Err(error) => fault = fault.or(Some(KernelFault::LroEnabled { interface: device, error })),
+            }
+        }
+        (changed, fault)
+    }
+
     /// Restores the sysctls with this name that are no longer needed, meaning those not in `wanted`.
     pub fn release(&mut self, name: &str, wanted: &[Sysctl]) -> Result<()> {
         let goes = |former: &mut SavedValue| {
@@ -97,12 +122,17 @@ impl SavedSysctls {
 
     /// Updates the saved sysctl paths after an interface is renamed.
     pub fn rename(&mut self, from: &str, to: &str) -> Result<()> {
-        let (from, to) = (format!("/conf/{from}/"), format!("/conf/{to}/"));
-        let moved: Vec<&mut SavedValue> = self.former.iter_mut().filter(|f| f.path.contains(&from)).collect();
-        if moved.is_empty() || from == to {
+        let mut is_changed = false;
+        for former in &mut self.former {
+            let path = match former.path == lro_path(from) {
+                true => lro_path(to),
+                false => former.path.replace(&format!("/conf/{from}/"), &format!("/conf/{to}/")),
+            };
+            is_changed |= std::mem::replace(&mut former.path, path) != former.path;
+        }
+        if !is_changed {
             return Ok(());
         }
-        moved.into_iter().for_each(|former| former.path = former.path.replace(&from, &to));
         self.save()
     }
 
@@ -318,8 +348,20 @@ fn write_checked(setting: &Sysctl) -> Result<()> {
     ))
 }
 
+fn lro_path(device: &str) -> String {
+    format!("ethtool/{device}/lro")
+}
+
+/// Returns the interface if this is the path of an LRO setting.
+fn lro_device(path: &str) -> Option<&str> {
+    path.strip_prefix("ethtool/")?.strip_suffix("/lro")
+}
+
 /// Reads the current value of a sysctl.
 pub fn read(path: &str) -> Result<u32> {
+    if let Some(device) = lro_device(path) {
+        return ethtool::lro(device).map(u32::from).map_err(cannot!("read the LRO setting of {device}"));
+    }
     let full = Path::new("/proc/sys").join(path);
     let read = || fs::File::open(&full).and_then(|file| read_value(&file));
     let value = if is_addr_gen_mode(path) { without_realtime(read) } else { read() };
@@ -356,6 +398,13 @@ pub(super) fn read_value(file: &fs::File) -> io::Result<u32> {
 }
 
 fn write(path: &str, value: u32) -> Result<()> {
+    if let Some(device) = lro_device(path) {
+        // A NIC may refuse LRO for reasons of its own, such as having joined a bridge. That must not fail the cleanup.
+        if let Err(error) = ethtool::set_lro(device, value != 0) {
+            tracing::info!("cannot restore the LRO setting of {device}: {error}");
+        }
+        return Ok(());
+    }
     let full = Path::new("/proc/sys").join(path);
     without_realtime(|| fs::write(&full, value.to_string())).map_err(|error| match error.kind() {
         ErrorKind::ReadOnlyFilesystem => {

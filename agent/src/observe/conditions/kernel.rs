@@ -15,6 +15,7 @@ pub enum KernelFault {
     InterfaceRenamed { configured: String, name: String },
     BondLeaksClusterMac { bond: String, mode: String },
     MacvlanOffload { interface: String, feature: &'static str },
+    LroEnabled { interface: String, error: String },
     RulesNotInstalled { error: String },
     RulesOverwritten { last_change: Option<String>, quiet_s: u64 },
     RulesSavedForBoot { file: &'static str },
@@ -39,6 +40,7 @@ impl KernelFault {
             Self::PacketPathFailed { .. } | Self::ResponderFailed { .. } => &network::DATA_PATH_DOWN,
             Self::InterfaceRenamed { .. } => &host::INTERFACE_MISSING,
             Self::BondLeaksClusterMac { .. } | Self::MacvlanOffload { .. } => &host::INTERFACE_MODE,
+            Self::LroEnabled { .. } => &network::LRO_ENABLED,
             Self::RulesNotInstalled { .. } => &host::RULES_NOT_INSTALLED,
             Self::RulesOverwritten { .. } => &host::RULES_OVERWRITTEN,
             Self::RulesSavedForBoot { .. } => &host::RULES_SAVED_FOR_BOOT,
@@ -85,6 +87,15 @@ impl KernelFault {
                      this host serves no clients"
                 ),
                 format!("run `ethtool -K {interface} {feature} off`, then `onemac restart`"),
+            ),
+            Self::LroEnabled { interface, error } => Text::new(
+                format!(
+                    "cannot turn off large receive offload (LRO) on {interface} ({error}), so relayed uploads may be \
+                     very slow"
+                ),
+                format!(
+                    "try `ethtool -K {interface} lro off`, or turn it off in the driver's or the hypervisor's settings"
+                ),
             ),
             Self::RulesNotInstalled { error } => Text::new(
                 format!("cannot install the nftables rules: {error}"),

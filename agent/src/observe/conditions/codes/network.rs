@@ -26,8 +26,33 @@ codes! {
          there. If other hosts do receive them, they take over its clients. If no host does, clients may not reach \
          the VIP at all."
         "Make sure that the switch floods traffic for the cluster MAC to every host's port and has not learned that \
-         address on one port. If the network cannot flood, use `link: relay`. Also check storm control, VLANs, \
-         reverse path filtering, and that the firewall allows the gossip port on the VIPs.";
+         address on one port, which happens if another guest's firewall rejects the flooded packets. If the network \
+         cannot flood, use `link: relay`. Also check storm control, VLANs, reverse path filtering, and that the \
+         firewall allows the gossip port on the VIPs.";
+
+    RELAYED_PACKETS_DROPPED "relayed-packets-dropped" []
+        "The network drops relayed packets"
+        "With `link: relay`, one host passes clients' packets on to the others. Test packets show that the network \
+         drops them, either because they keep the client's source address, or because a stateful firewall does not \
+         see the replies. The clients of the other hosts get no reply."
+        "Change the platform's setting that the warning names, or run active/standby with `mode: single`, which \
+         relays nothing. A firewall outside the hosts must admit the test addresses 192.0.0.8 and 100::8 like any \
+         client.";
+
+    TRAFFIC_NOT_MOVED "traffic-not-moved" []
+        "VIP traffic still arrives at a host that is out of service"
+        "With `link: relay`, a router keeps sending VIP traffic to a host that is drained or stopping. The host \
+         relays it, so clients are served, but only for as long as that host is running. In a routed cloud, the \
+         floating address points to a standby, which cannot relay, so clients get no reply."
+        "Clear the router's ARP and neighbour entries for the VIPs, and let it accept gratuitous ARP. Move any route \
+         or floating address that points to the host.";
+
+    LRO_ENABLED "lro-enabled" []
+        "Large receive offload cannot be turned off"
+        "With `link: relay`, the agent turns off large receive offload (LRO), because packets that the NIC has merged \
+         cannot be relayed. That has failed, so uploads to the other hosts may be very slow."
+        "Turn off LRO, which Hyper-V calls receive segment coalescing (RSC), in the driver's or the hypervisor's \
+         settings.";
 
     GATEWAY_UNREACHABLE "gateway-unreachable" ["router"]
         "A router does not respond"
