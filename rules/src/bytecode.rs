@@ -149,9 +149,10 @@ impl Statement {
                 code.push(immediate(Bytes(vec![libc::PACKET_OTHERHOST])));
                 code.push(set_meta(libc::NFT_META_PKTTYPE));
             }
-            Self::AddressToSender => {
-                Expr::Field(Field::EtherSaddr).lower(known, code);
-                code.push(store(Field::EtherDaddr.place().0));
+            Self::SetUrgentPointer(value) => {
+                known.require(Dependency::Protocol(None, IPPROTO_TCP), code);
+                code.push(immediate(Bytes(value.to_be_bytes().to_vec())));
+                code.push(store_with_checksum(TCP_URGENT_POINTER, Some(TCP_CHECKSUM_OFFSET)));
             }
             Self::SetMark(mark) => {
                 code.push(immediate(Bytes(mark.to_ne_bytes().to_vec())));
@@ -393,6 +394,8 @@ const IPPROTO_UDP: u8 = 17;
 /// The port fields, which are at the same offsets in every protocol that has ports.
 const SPORT: RawField = RawField { base: Base::Transport, offset: 0, len: 2 };
 const DPORT: RawField = RawField { base: Base::Transport, offset: 2, len: 2 };
+const TCP_URGENT_POINTER: RawField = RawField { base: Base::Transport, offset: 18, len: 2 };
+const TCP_CHECKSUM_OFFSET: u32 = 16;
 /// Bits of the TCP flags byte, from linux/tcp.h.
 const TCP_FIN: u8 = 0x01;
 const TCP_SYN: u8 = 0x02;

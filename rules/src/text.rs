@@ -267,7 +267,7 @@ impl Statement {
             }
             Self::SetPacketTypeHost => "meta pkttype set host".into(),
             Self::SetPacketTypeOther => "meta pkttype set other".into(),
-            Self::AddressToSender => "ether daddr set ether saddr".into(),
+            Self::SetUrgentPointer(value) => format!("tcp urgptr set {value}"),
             Self::SetMark(mark) => format!("meta mark set {mark:#x}"),
             Self::SetPriority(class) => format!("meta priority set {class:#x}"),
             Self::SetMarkFrom(expr) => format!("meta mark set {}", expr.to_nft()),

@@ -11,6 +11,7 @@
 
 mod evidence;
 mod history;
+pub mod relay;
 pub mod return_path;
 
 use std::net::IpAddr;
@@ -26,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use self::evidence::ClientFrames;
 pub use self::evidence::{CounterReading, Evidence, ProbeAges, WantedEvidence};
 pub use self::history::{Loss, ProbeHistory};
+use self::relay::{RelayFields, RelayTests};
 use crate::agent::Agent;
 
 /// Interval at which received probes are read.
@@ -51,6 +53,9 @@ pub struct Probe {
     /// earlier releases ignore it. Probes from those releases have no sequence number.
     #[serde(skip)]
     pub number: Option<u32>,
+    /// The sender's part of the [`relay`] test. It is encoded last, and is missing in other link modes and in release 0.3.0.
+    #[serde(skip)]
+    pub relay: Option<RelayFields>,
 }
 
 /// The probes to send now.
@@ -106,6 +111,8 @@ pub fn versions(vips: &[IpAddr]) -> Vec<IpVersion> {
 /// Schedules this host's probes and interprets those of its peers.
 #[derive(Debug)]
 pub struct DeliveryMonitor {
+    /// The tests of relay mode, which the probes coordinate.
+    pub relay: RelayTests,
     config: ProbeConfig,
     history: ProbeHistory,
     client_frames: ClientFrames,
@@ -120,6 +127,7 @@ impl DeliveryMonitor {
     /// Creates the initial state, before any probe has been sent.
     pub fn new(now: Time, config: ProbeConfig) -> Self {
         DeliveryMonitor {
+            relay: RelayTests::default(),
             history: config.new_history(now),
             config,
             client_frames: ClientFrames::default(),
@@ -168,17 +176,19 @@ impl DeliveryMonitor {
             |host| agent.exchange.last_frame_from(host).is_some_and(|at| now.since(at) < self.config.lease);
         let sends_probes =
             |host| agent.is_peer_alive(host) || agent.probing_peer(now, host).is_some() && has_link(host);
-        let alive: Vec<&str> = hosts.filter(|host| sends_probes(*host)).collect();
+        let mut alive: Vec<&str> = hosts.filter(|host| sends_probes(*host)).collect();
+        self.relay.begin_tick(now, agent, &alive, self.history.interval);
+        alive.retain(|host| !self.relay.routed_peers().any(|routed| routed == *host));
         self.history.set_live_hosts(now, &alive);
     }
 
     /// Records an authenticated probe.
-    pub fn record(&mut self, now: Time, node: &Node, probe: &Probe) {
-        self.history.record(
-            now,
-            probe,
-            node.probing_peer(now, &probe.host).map(|report| report.stamp.incarnation),
-        );
+    pub fn record(&mut self, now: Time, agent: &Agent, probe: &Probe) {
+        let incarnation = agent.probing_peer(now, &probe.host).map(|report| report.stamp.incarnation);
+        self.history.record(now, probe, incarnation);
+        if incarnation == Some(probe.incarnation) {
+            self.relay.record_probe(now, &agent.configs.me.name, probe);
+        }
     }
 
     /// Returns the probes to send, if a round is due.
@@ -196,6 +206,7 @@ impl DeliveryMonitor {
             sent_ms: now.0 / 1_000_000,
             v6: version == IpVersion::V6,
             number: Some(self.rounds),
+            relay: None,
         };
         let probes = versions(&self.config.vips).into_iter().map(probe).collect();
         Some(Round { probes, is_large: self.rounds.is_multiple_of(LARGE_EVERY) })
@@ -227,7 +238,7 @@ impl DeliveryMonitor {
         let mut delivery = Delivery { missing: self.history.missing_hosts(now, &versions), arrival };
         // A host that cannot reply to clients reports the same as one that drops their requests.
         for version in versions.into_iter().filter(|version| *evidence.cannot_serve.get(*version)) {
-            for host in self.history.live_hosts() {
+            for host in self.history.live_hosts().chain(self.relay.routed_peers()) {
                 *delivery.missing.entry(host.into()).or_default().get_mut(version) = true;
             }
             delivery.arrival = Arrival::Dropped;

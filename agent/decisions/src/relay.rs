@@ -3,6 +3,8 @@
 //! Neither decision needs agreement. Every host can relay, so it is harmless if two hosts answer ARP for a moment, and the
 //! slice states of the host that a packet is sent to still decide whether it is accepted.
 
+mod impact;
+mod leftover;
 mod role;
 
 use std::collections::BTreeMap;
@@ -16,6 +18,7 @@ use onemac_core::report::{Claims, HostState};
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
 
+pub use self::impact::{BrokenPaths, Outage};
 pub use self::role::{OwnVips, RelayRole, Routes};
 
 /// When announcements are sent, counted from a change. They are repeated because one can be lost, and because some

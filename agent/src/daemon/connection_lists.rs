@@ -41,7 +41,7 @@ impl Connections {
 
     pub fn scan(&mut self, context: &Context, agent: &Agent) {
         let abandoned = agent.abandoned_services(clock::now());
-        self.scanner.start(context, agent.config(), self.lists.has_pending_requests(), abandoned);
+        self.scanner.start(context, agent, self.lists.has_pending_requests(), abandoned);
     }
 
     /// Responds to all pending requests from a scan, provided that its clients were grouped by the services of the

@@ -1,6 +1,8 @@
 //! Conntrack scans. All tracked connections are listed periodically for as long as handed-over slices may still have
 //! connections on this host.
 
+mod stranded;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,6 +16,7 @@ use onemac_rules::Protocol;
 use onemac_rules::netlink::{Connection, Netfilter as Rules};
 use tokio::sync::mpsc;
 
+use self::stranded::Stranded;
 use super::context::Context;
 use crate::config::setup;
 use crate::kernel::addresses;
@@ -52,6 +55,7 @@ struct Scan {
     with_clients: bool,
     /// Services whose connections are deleted instead of being counted.
     abandoned: BTreeSet<String>,
+    stranded: Stranded,
 }
 
 /// Schedules conntrack scans and holds the latest result.
@@ -64,6 +68,8 @@ pub struct ConntrackScanner {
     running: bool,
     pub living: Option<LiveConnectionsBySlice>,
     failed: bool,
+    /// The VIPs whose receiver cannot relay to this host.
+    stranded_vips: BTreeSet<IpAddr>,
 }
 
 impl ConntrackScanner {
@@ -71,8 +77,17 @@ impl ConntrackScanner {
         let (done, results) = mpsc::unbounded_channel();
         let (scans, inbox) = std::sync::mpsc::channel();
         crate::util::runtime::thread("scanner", move || scan_all(&inbox, &done))?;
-        let (due, not_before, living) = (None, Time(0), None);
-        Ok(ConntrackScanner { scans, results, due, not_before, running: false, living, failed: false })
+        let (due, not_before, living, stranded_vips) = (None, Time(0), None, BTreeSet::new());
+        Ok(ConntrackScanner {
+            scans,
+            results,
+            due,
+            not_before,
+            running: false,
+            living,
+            failed: false,
+            stranded_vips,
+        })
     }
 
     pub fn due(&self) -> Option<Time> {
@@ -94,18 +109,21 @@ impl ConntrackScanner {
         self.due = self.due.map(|due| due.min(clock::now()).max(self.not_before));
     }
 
+    /// Sets the VIPs whose packets cannot be relayed to this host. Their connections in moved slices are reset.
+    pub fn set_stranded_vips(&mut self, vips: BTreeSet<IpAddr>) {
+        if !vips.is_subset(&self.stranded_vips) {
+            self.expedite();
+        }
+        self.stranded_vips = vips;
+    }
+
     /// Starts a scan on the scanner thread, because listing many connections is slow.
-    pub fn start(
-        &mut self,
-        context: &Context,
-        id: ConfigId,
-        with_clients: bool,
-        abandoned: BTreeSet<String>,
-    ) {
+    pub fn start(&mut self, context: &Context, node: &Node, with_clients: bool, abandoned: BTreeSet<String>) {
         self.running = true;
         self.due = None;
-        let (config, seed) = (context.config.clone(), context.secrets.hash_seed());
-        let _ = self.scans.send(Scan { config, seed, id, with_clients, abandoned });
+        let (config, seed, id) = (context.config.clone(), context.secrets.hash_seed(), node.config());
+        let stranded = Stranded::new(&self.stranded_vips, node);
+        let _ = self.scans.send(Scan { config, seed, id, with_clients, abandoned, stranded });
     }
 
     /// Waits for the next scan result and converts it for the core.
@@ -139,7 +157,7 @@ impl ConntrackScanner {
 /// kernel finish cleaning up earlier transactions, which blocks new transactions for every process on the machine.
 fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSender<ScanResult>) {
     let mut socket = None;
-    while let Ok(Scan { config, seed, id, with_clients, abandoned }) = inbox.recv() {
+    while let Ok(Scan { config, seed, id, with_clients, abandoned, stranded }) = inbox.recv() {
         let at = clock::now();
         let connections = socket.take().map_or_else(Rules::open, Ok).and_then(|mut rules| {
             let connections = rules.connections(&config.vips, config.router)?;
@@ -172,6 +190,9 @@ fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSende
                 connections.retain(|c| !is_abandoned(c));
             }
             let slice = |c: &Connection| service_and_slice(&config, seed, c);
+            if let Some(rules) = &mut socket {
+                stranded.reset(rules, &config.vips, &mut connections, slice);
+            }
             let clients = with_clients.then(|| (id, clients(&connections, slice)));
             (living(&connections, slice), clients)
         });

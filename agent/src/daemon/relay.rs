@@ -5,20 +5,30 @@ mod misdirected;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use onemac_config::Link;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
-use onemac_decisions::relay::{self as decisions, OwnVips, RelayRole};
+use onemac_decisions::relay::{self as decisions, BrokenPaths, Outage, OwnVips, RelayRole};
 use onemac_rules::{MacAddr, Route};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use self::misdirected::Misdirected;
+use super::conntrack_scan::ConntrackScanner;
 use super::context::Context;
+use super::probes::Probes;
 use crate::kernel::netfilter::{Netfilter, Routes};
 use crate::kernel::responder::{Answers, Responder};
 use crate::kernel::{Kernel, PathState};
-use crate::observe::conditions::{KernelFault, Slot};
+use crate::observe::conditions::codes::network::{RELAYED_PACKETS_DROPPED, TRAFFIC_NOT_MOVED};
+use crate::observe::conditions::{ClientFault, KernelFault, Slot};
+
+/// How long an outage must last before it is reported. A service and the receiver of its VIP do not move at quite the
+/// same time.
+const OUTAGE_DELAY: Duration = Duration::from_secs(1);
+/// Maximum number of hosts and of services that the warning names, because it travels in this host's reports.
+const NAMES_MAX: usize = 8;
 
 #[derive(Default)]
 pub struct Relay {
@@ -28,6 +38,9 @@ pub struct Relay {
     responder: Option<Responder>,
     /// The pending request for the number of packets to relay.
     reading: Option<oneshot::Receiver<Option<u64>>>,
+    next_reading: Time,
+    /// Since when the network has been dropping the packets that are relayed to this host's slices.
+    outage_since: Option<Time>,
     /// Used instead of the other fields in the link modes that flood.
     misdirected: Misdirected,
 }
@@ -51,15 +64,53 @@ impl Relay {
         }
     }
 
-    /// Keeps answering for this host's VIPs, and watches the relayed traffic after the host has left. Never blocks.
+    /// Keeps answering for this host's VIPs, and watches the relayed traffic after a drain or stop. Never blocks.
     pub fn tick(&mut self, now: Time, context: &Context, agent: &Agent, path: &PathState, kernel: &Kernel) {
         if context.config.link != Link::Relay {
             return;
         }
         self.answer(now, context, agent, path);
-        if self.role.has_left() {
-            self.count_packets(now, &kernel.netfilter);
+        self.count_packets(now, &kernel.netfilter);
+        let fault = ClientFault::TrafficNotMoved { is_relayed: !self.role.is_network_routed };
+        context.warnings.set(&TRAFFIC_NOT_MOVED, self.role.has_stale_sender(now).then_some(fault));
+    }
+
+    /// Acts on the results of the relay test: warns about clients that get no reply, and gives up the connections that
+    /// cannot be relayed to this host after their slices have moved.
+    pub fn apply_test_results(
+        &mut self,
+        now: Time,
+        context: &Context,
+        agent: &Agent,
+        probes: &mut Probes,
+        scanner: &mut ConntrackScanner,
+    ) {
+        if context.config.link != Link::Relay {
+            return;
         }
+        let tests = probes.relay_tests();
+        self.role.is_network_routed = tests.routed_peers().next().is_some();
+        tests.is_idle = self.role.is_idle(now);
+        let paths = BrokenPaths::new(&self.role.receivers, |host, version| tests.outcome(now, host, version));
+        scanner.set_stranded_vips(paths.stranded_vips());
+        let outage = match paths.is_empty() {
+            true => None,
+            false => paths.outage(&context.config, &agent.own_claims(), &probes.listening_ports()),
+        };
+        self.outage_since = outage.as_ref().map(|_| self.outage_since.unwrap_or(now));
+        let lasts = self.outage_since.is_some_and(|since| now.since(since) >= OUTAGE_DELAY);
+        let fault = outage.filter(|_| lasts).map(|Outage { cause, receivers, services }| {
+            // Two hosts that relay to each other get the same text, which the status shows only once.
+            let mut hosts = Vec::from_iter(receivers.into_iter().take(NAMES_MAX));
+            hosts.push(context.host.name.clone());
+            hosts.sort();
+            ClientFault::RelayedPacketsDropped {
+                cause,
+                hosts,
+                services: services.into_iter().take(NAMES_MAX).collect(),
+            }
+        });
+        context.warnings.set(&RELAYED_PACKETS_DROPPED, fault);
     }
 
     /// Call this before a change of slice states is sent to the kernel.
@@ -107,7 +158,10 @@ impl Relay {
             Some(Ok(packets)) => self.role.record_packets(now, packets),
             _ => {}
         }
-        self.reading = Some(netfilter.packets_to_relay());
+        self.reading = None;
+        if let Some(interval) = self.role.counting_interval().filter(|_| now >= self.next_reading) {
+            (self.reading, self.next_reading) = (Some(netfilter.packets_to_relay()), now + interval);
+        }
     }
 }
 

@@ -1,13 +1,13 @@
 //! Probes real servers through the forwarding path, as a client would reach them, and evaluates the results.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use onemac_config::{Backends, ClusterConfig, Method, ServerAddress, Service};
 pub use onemac_director::client_probe::INTERVAL;
 use onemac_director::client_probe::is_probed;
-use onemac_rules::MacAddr;
+use onemac_rules::{MacAddr, TEST_CLIENT4, TEST_CLIENT6};
 
 use super::forwards::Hosts;
 use super::handshake::{self, Probe, ProbePath};
@@ -18,11 +18,6 @@ const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum time to wait for replies, regardless of the health check's timeout, so that one server that is down does not
 /// delay probing the others.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Test client addresses for servers that see real client addresses. They are reserved addresses that are only used as
-/// a source and are not assigned to any machine (RFC 7600, RFC 6666).
-pub const CLIENT4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
-pub const CLIENT6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 8);
 
 /// Returns the test client addresses. No machine has them, so servers' replies to them are consumed by this host.
 pub fn clients(config: &ClusterConfig) -> BTreeSet<IpAddr> {
@@ -35,7 +30,7 @@ pub fn clients(config: &ClusterConfig) -> BTreeSet<IpAddr> {
 /// Returns the test client address of the same IP version as `server`.
 fn client(backends: &Backends, server: IpAddr) -> IpAddr {
     let named = backends.test_client.filter(|client| client.is_ipv4() == server.is_ipv4());
-    named.unwrap_or(if server.is_ipv4() { CLIENT4.into() } else { CLIENT6.into() })
+    named.unwrap_or(if server.is_ipv4() { TEST_CLIENT4.into() } else { TEST_CLIENT6.into() })
 }
 
 /// Builds the probe for one server. Returns `None` if there is nothing to probe or the server's MAC address is unknown.

@@ -9,7 +9,7 @@
 //! rejects a probe if its incarnation differs from the one in the sender's reports, if it is not newer than the
 //! previous probe, or if it took seconds longer to arrive than other probes.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use onemac_decisions::delivery::Probe;
 use pnet::packet::Packet;
@@ -20,14 +20,17 @@ use super::{Mac, is_authentic, mac};
 use crate::config::secret::Key;
 
 const UDP: usize = 8;
-const IPPROTO_UDP: u8 = 17;
+pub(super) const IPPROTO_UDP: u8 = 17;
 /// Protocol number of the IPv6 Destination Options header (RFC 8200, 4.6).
 const IPPROTO_DSTOPTS: u8 = 60;
-const HOPS: u8 = 64;
+pub(super) const HOPS: u8 = 64;
+
+/// The source and destination MAC address of a frame.
+pub type Macs = ([u8; 6], [u8; 6]);
 
 /// Encodes a probe with one authentication tag per secret.
 pub fn sign(probe: &Probe, keys: &[Key]) -> Vec<u8> {
-    let content = postcard::to_extend(&(probe, probe.number), Vec::new()).unwrap_or_default();
+    let content = postcard::to_extend(&(probe, probe.number, probe.relay), Vec::new()).unwrap_or_default();
     let mut bytes = vec![keys.len() as u8];
     for key in keys {
         bytes.extend_from_slice(&authentication(key, &content));
@@ -46,7 +49,8 @@ pub fn verify(bytes: &[u8], keys: &[Key]) -> Option<Probe> {
         found.iter().any(|&found| is_authentic(expected, found))
     };
     let (probe, rest) = keys.iter().any(made_with).then(|| postcard::take_from_bytes(content).ok())??;
-    Some(Probe { number: postcard::from_bytes(rest).unwrap_or_default(), ..probe })
+    let (number, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+    Some(Probe { number, relay: postcard::from_bytes(rest).unwrap_or_default(), ..probe })
 }
 
 fn authentication(key: &Key, content: &[u8]) -> Mac {
@@ -55,36 +59,58 @@ fn authentication(key: &Key, content: &[u8]) -> Mac {
 }
 
 /// Builds an Ethernet frame containing a UDP datagram. Returns `None` if `from` and `to` have different IP versions.
-pub fn frame(macs: ([u8; 6], [u8; 6]), from: IpAddr, to: IpAddr, port: u16, said: &[u8]) -> Option<Vec<u8>> {
-    let mut udp = vec![0; UDP + said.len()];
+pub fn frame(macs: Macs, from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Option<Vec<u8>> {
+    let mut udp = vec![0; UDP + payload.len()];
     let length = udp.len() as u16;
     let mut datagram = MutableUdpPacket::new(&mut udp)?;
-    datagram.set_source(port);
-    datagram.set_destination(port);
+    datagram.set_source(from.port());
+    datagram.set_destination(to.port());
     datagram.set_length(length);
-    datagram.set_payload(said);
+    datagram.set_payload(payload);
     let read = UdpPacket::new(datagram.packet())?;
-    let (sum, ethertype, header) = match (from, to) {
-        (IpAddr::V4(from), IpAddr::V4(to)) => {
-            (ipv4_checksum(&read, &from, &to), [0x08, 0x00], header4(from, to, length))
-        }
-        (IpAddr::V6(from), IpAddr::V6(to)) => {
-            (ipv6_checksum(&read, &from, &to), [0x86, 0xdd], header6(from, to, length))
-        }
+    let sum = match (from.ip(), to.ip()) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => ipv4_checksum(&read, &from, &to),
+        (IpAddr::V6(from), IpAddr::V6(to)) => ipv6_checksum(&read, &from, &to),
         _ => return None,
     };
-    datagram.set_checksum(sum);
-    let (source, destination) = macs;
-    Some([&destination[..], &source, &ethertype, &header, &udp].concat())
+    // A checksum of zero would mean that there is none, which IPv6 forbids (RFC 8200, 8.1).
+    datagram.set_checksum(if sum == 0 { u16::MAX } else { sum });
+    wrap(macs, (from.ip(), to.ip()), IPPROTO_UDP, HOPS, &udp)
+}
+
+/// Builds a frame whose IP header has the padding option.
+pub(super) fn wrap(
+    (source, destination): Macs,
+    addresses: (IpAddr, IpAddr),
+    protocol: u8,
+    hops: u8,
+    payload: &[u8],
+) -> Option<Vec<u8>> {
+    let length = payload.len() as u16;
+    let (ethertype, header) = match addresses {
+        (IpAddr::V4(from), IpAddr::V4(to)) => ([0x08, 0x00], header4(from, to, protocol, hops, length)),
+        (IpAddr::V6(from), IpAddr::V6(to)) => ([0x86, 0xdd], header6(from, to, protocol, hops, length)),
+        _ => return None,
+    };
+    Some([&destination[..], &source, &ethertype, &header, payload].concat())
+}
+
+/// Returns the source address, protocol and payload of a frame that [`wrap`] has built.
+pub(super) fn contents(frame: &[u8]) -> Option<(IpAddr, u8, &[u8])> {
+    let packet = frame.get(14..).filter(|_| is_probe(frame))?;
+    Some(match packet.first()? >> 4 {
+        4 => (IpAddr::from(*packet.get(12..)?.first_chunk::<4>()?), *packet.get(9)?, packet.get(24..)?),
+        _ => (IpAddr::from(*packet.get(8..)?.first_chunk::<16>()?), *packet.get(40)?, packet.get(48..)?),
+    })
 }
 
 /// Builds the IPv4 header, padded with four No Operation options (RFC 791, 3.1).
-fn header4(from: Ipv4Addr, to: Ipv4Addr, length: u16) -> Vec<u8> {
+fn header4(from: Ipv4Addr, to: Ipv4Addr, protocol: u8, hops: u8, length: u16) -> Vec<u8> {
     const LENGTH: u16 = 24;
     let mut header = vec![0x46, 0];
     header.extend_from_slice(&(LENGTH + length).to_be_bytes());
     // Set the Don't Fragment flag.
-    header.extend_from_slice(&[0, 0, 0x40, 0, HOPS, IPPROTO_UDP, 0, 0]);
+    header.extend_from_slice(&[0, 0, 0x40, 0, hops, protocol, 0, 0]);
     header.extend_from_slice(&from.octets());
     header.extend_from_slice(&to.octets());
     header.extend_from_slice(&[1; 4]);
@@ -94,14 +120,14 @@ fn header4(from: Ipv4Addr, to: Ipv4Addr, length: u16) -> Vec<u8> {
 }
 
 /// Builds the IPv6 header, with eight bytes of destination options, of which six are padding.
-fn header6(from: Ipv6Addr, to: Ipv6Addr, length: u16) -> Vec<u8> {
-    const OPTIONS: [u8; 8] = [IPPROTO_UDP, 0, 1, 4, 0, 0, 0, 0];
+fn header6(from: Ipv6Addr, to: Ipv6Addr, protocol: u8, hops: u8, length: u16) -> Vec<u8> {
+    let options = [protocol, 0, 1, 4, 0, 0, 0, 0];
     let mut header = vec![0x60, 0, 0, 0];
-    header.extend_from_slice(&(OPTIONS.len() as u16 + length).to_be_bytes());
-    header.extend_from_slice(&[IPPROTO_DSTOPTS, HOPS]);
+    header.extend_from_slice(&(options.len() as u16 + length).to_be_bytes());
+    header.extend_from_slice(&[IPPROTO_DSTOPTS, hops]);
     header.extend_from_slice(&from.octets());
     header.extend_from_slice(&to.octets());
-    header.extend_from_slice(&OPTIONS);
+    header.extend_from_slice(&options);
     header
 }
 
@@ -116,6 +142,8 @@ pub fn is_probe(frame: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use onemac_decisions::delivery::relay::{RelayFields, Request, Step};
+
     use super::*;
 
     const ETHERNET: usize = 14;
@@ -126,7 +154,18 @@ mod tests {
     }
 
     fn probe() -> Probe {
-        Probe { host: "h1".into(), incarnation: 7, sent_ms: 1234, v6: false, number: Some(300) }
+        let request = Request { step: Step::Complete, client_port: 40_000, port: 80 };
+        let relay = Some(RelayFields { request: Some(request), sent: None, is_idle: true });
+        Probe { host: "h1".into(), incarnation: 7, sent_ms: 1234, v6: false, number: Some(300), relay }
+    }
+
+    #[test]
+    fn relay_fields_are_compatible_with_release_0_3() {
+        let earlier = ("h1", 7u64, 1234u64, false, Some(300u32));
+        let content = postcard::to_extend(&earlier, Vec::new()).unwrap();
+        let signed = [&[1], &authentication(&key(1), &content)[..], &content].concat();
+        assert_eq!(verify(&signed, &[key(1)]), Some(Probe { relay: None, ..probe() }));
+        assert_eq!(sign(&probe(), &[])[1..], [&content[..], b"\x01\x01\x01\xc0\xb8\x02\x50\0\x01"].concat());
     }
 
     #[test]
@@ -134,7 +173,7 @@ mod tests {
         let earlier = ("h1", 7u64, 1234u64, false);
         let content = postcard::to_extend(&earlier, Vec::new()).unwrap();
         let signed = [&[1], &authentication(&key(1), &content)[..], &content].concat();
-        assert_eq!(verify(&signed, &[key(1)]), Some(Probe { number: None, ..probe() }));
+        assert_eq!(verify(&signed, &[key(1)]), Some(Probe { number: None, relay: None, ..probe() }));
         assert_eq!(postcard::from_bytes(&sign(&probe(), &[])[1..]), Ok(earlier));
     }
 
@@ -164,8 +203,9 @@ mod tests {
     #[test]
     fn ipv4_and_ipv6_length_fields_are_correct() {
         let macs = ([2; 6], [3; 6]);
+        let endpoint = |address: &str| SocketAddr::new(address.parse().unwrap(), 7946);
         for (from, to) in [("192.0.2.1", "192.0.2.53"), ("2001:db8::1", "2001:db8::53")] {
-            let frame = frame(macs, from.parse().unwrap(), to.parse().unwrap(), 7946, b"said").unwrap();
+            let frame = frame(macs, endpoint(from), endpoint(to), b"data").unwrap();
             assert_eq!(frame[..12], [3, 3, 3, 3, 3, 3, 2, 2, 2, 2, 2, 2]);
             assert!(is_probe(&frame));
             let length = match from.contains(':') {
@@ -173,9 +213,9 @@ mod tests {
                 false => u16::from_be_bytes([frame[16], frame[17]]),
             };
             assert_eq!(usize::from(length), frame.len() - ETHERNET);
-            assert!(frame.ends_with(b"said"));
+            assert!(frame.ends_with(b"data"));
         }
         assert!(!is_probe(&[0; 60]));
-        assert_eq!(frame(macs, [192, 0, 2, 1].into(), Ipv6Addr::LOCALHOST.into(), 1, b""), None);
+        assert_eq!(frame(macs, endpoint("192.0.2.1"), endpoint("::1"), b""), None);
     }
 }

@@ -241,6 +241,12 @@ pub(super) fn immediate(data: Attribute) -> Bytecode {
 
 /// Writes into the packet without updating any checksum. Link-layer addresses are not covered by one.
 pub(super) fn store(bytes: RawField) -> Bytecode {
+    store_with_checksum(bytes, None)
+}
+
+/// Writes a field, and updates the Internet checksum at `checksum_offset` in the same header. The kernel leaves a checksum
+/// alone if the NIC has yet to compute it.
+pub(super) fn store_with_checksum(bytes: RawField, checksum_offset: Option<u32>) -> Bytecode {
     Bytecode {
         name: c"payload",
         attributes: vec![
@@ -248,8 +254,8 @@ pub(super) fn store(bytes: RawField) -> Bytecode {
             (sys::NFTNL_EXPR_PAYLOAD_BASE, U32(bytes.base.number())),
             (sys::NFTNL_EXPR_PAYLOAD_OFFSET, U32(bytes.offset)),
             (sys::NFTNL_EXPR_PAYLOAD_LEN, U32(bytes.len)),
-            (sys::NFTNL_EXPR_PAYLOAD_CSUM_TYPE, U32(0)),
-            (sys::NFTNL_EXPR_PAYLOAD_CSUM_OFFSET, U32(0)),
+            (sys::NFTNL_EXPR_PAYLOAD_CSUM_TYPE, U32(checksum_offset.is_some().into())),
+            (sys::NFTNL_EXPR_PAYLOAD_CSUM_OFFSET, U32(checksum_offset.unwrap_or(0))),
             (sys::NFTNL_EXPR_PAYLOAD_FLAGS, U32(0)),
         ],
     }

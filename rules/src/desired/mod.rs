@@ -7,7 +7,6 @@
 mod addresses;
 mod bridge;
 mod direct;
-mod echo;
 mod egress;
 mod fields;
 mod forward;
@@ -27,6 +26,7 @@ mod port_services;
 mod ports;
 mod probes;
 mod relay;
+mod relay_test;
 mod remote_connections;
 mod resumption;
 mod routed;
@@ -47,7 +47,6 @@ use std::{
 
 pub use self::direct::ForwardedConnection;
 pub(crate) use self::direct::{connection, connection_key};
-pub use self::echo::{ECHO_REPLY, ECHO_REQUEST};
 use self::fields::Client;
 pub(crate) use self::forward::{
     CONNECTIONS4, CONNECTIONS6, INHERITED4, INHERITED6, MORE_CONNECTIONS4, MORE_CONNECTIONS6,
@@ -64,6 +63,7 @@ pub use self::persistent::Persistence;
 pub use self::probes::Probes;
 pub(crate) use self::probes::{HOSTS, PROBE_RETENTION, PROBE_SETS};
 pub(crate) use self::relay::FOREIGN;
+pub use self::relay_test::{TEST_CLIENT4, TEST_CLIENT6};
 pub use self::remote_connections::MAX_REMOTE_CONNECTIONS;
 pub(crate) use self::remote_connections::{REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6};
 pub(crate) use self::routed::TRANSIT;

@@ -357,7 +357,10 @@ impl Plan<'_> {
             // that hashes ports.
             let all = service.ports.is_none() || service.matches_all_ports();
             let sources = self.versions().map(|of| if of.is_v4 { Field::IpSaddr } else { Field::Ip6Saddr });
-            let probes = sources.filter(|_| all).flat_map(|from| self.probe_rules(from)).collect();
+            // The relay test also uses the ports of services.
+            let probes = sources
+                .flat_map(|from| if all { self.probe_rules(from) } else { self.relay_test_rules(from) })
+                .collect();
             [
                 chain(
                     &service.chain(),

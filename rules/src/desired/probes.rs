@@ -31,7 +31,7 @@ const HOSTS_MAX: usize = 1024;
 const IP4_WITH_OPTION: u8 = 0x46;
 /// Maximum number of probes accepted per second. This is far more than all hosts send, yet cheap for the receiver to
 /// process.
-pub(super) const PER_SECOND: u32 = 100;
+const PER_SECOND: u32 = 100;
 
 /// Describes the delivery probes to accept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,7 +66,7 @@ impl Plan<'_> {
     /// Returns the rules for probes at the start of the slow path. `from` is the source address field, which selects the
     /// IP version.
     pub(super) fn probe_rules(&self, from: Field) -> Vec<Rule> {
-        self.echo_rules().into_iter().chain(self.accept_probes_rule(from)).collect()
+        self.relay_test_rules(from).into_iter().chain(self.accept_probes_rule(from)).collect()
     }
 
     fn accept_probes_rule(&self, from: Field) -> Option<Rule> {

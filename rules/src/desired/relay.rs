@@ -27,7 +27,7 @@ const PACKET_BROADCAST: Value = Value::Named(1, "broadcast");
 /// The TCP urgent pointer, which is zero in a SYN. In the copies for previous owners it holds [`COPY_TAG`], because a
 /// host that is about to take a slice back could not otherwise tell them from a SYN that it must accept.
 const URGENT_POINTER: RawField = RawField { base: Base::Transport, offset: 18, len: 2 };
-const COPY_TAG: [u8; 2] = *b"om";
+const COPY_TAG: u16 = u16::from_be_bytes(*b"om");
 
 impl Service {
     /// Returns the verdict for a slice in relay mode.
@@ -184,14 +184,15 @@ impl Plan<'_> {
         let copy_to = |maps: &[String]| self.send(service, maps, &Statement::DuplicateToIngress, &back());
         let is_distributed =
             || rule("Another host has already sent the copies.", "", vec![from_peer(), back()]);
-        let has =
-            |tag: [u8; 2]| Statement::Compare(Expr::Raw(URGENT_POINTER), Op::Eq, Value::Raw(tag.into()));
-        let set = |tag: [u8; 2]| Statement::SetRaw(URGENT_POINTER, tag.into());
+        let has = |tag: u16| {
+            Statement::Compare(Expr::Raw(URGENT_POINTER), Op::Eq, Value::Raw(tag.to_be_bytes().into()))
+        };
+        let set = Statement::SetUrgentPointer;
         let mut holders = vec![
             rule(
                 "A copy of a SYN. Conntrack must see it, but it belongs to the owner.",
                 "",
-                vec![Statement::TcpSyn, has(COPY_TAG), set([0; 2]), goto(&name(MOVING))],
+                vec![Statement::TcpSyn, has(COPY_TAG), goto(&name(MOVING))],
             ),
             is_distributed(),
         ];
@@ -199,11 +200,11 @@ impl Plan<'_> {
         holders.push(rule(
             "Previous owners must forget a closed connection from the same port.",
             "",
-            vec![Statement::TcpSyn, has([0; 2]), goto(&name(COPY_SYN))],
+            vec![Statement::TcpSyn, has(0), goto(&name(COPY_SYN))],
         ));
         let syn = vec![
             rule("Tag the copies.", "", vec![set(COPY_TAG), jump(&name(COPY))]),
-            rule("Restore the original.", "", vec![set([0; 2])]),
+            rule("Restore the original.", "", vec![set(0)]),
         ];
         let owner = [vec![is_distributed()], copy_to(&[service.relays_map()])].concat();
         let maps: Vec<String> = service.holder_maps().collect();

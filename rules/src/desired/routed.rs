@@ -9,6 +9,8 @@ const ROUTED: &str = "routed";
 /// `RTN_UNICAST` (linux/rtnetlink.h).
 const OTHER_MACHINE: Value = Value::Named4(1, "unicast");
 
+const ETHERTYPE: RawField = RawField { base: Base::Link, offset: 12, len: 2 };
+
 /// Sets of the IPv4 and IPv6 destinations of packets that were dropped because `router` is off.
 pub(crate) const TRANSIT: [&str; 2] = ["not_routed4", "not_routed6"];
 const TRANSIT_KEPT: Duration = Duration::from_secs(3);
@@ -67,13 +69,18 @@ impl Plan<'_> {
 
     /// Returns the same rule for relay mode and one IP version. Clients send to this host's own MAC address there, so only
     /// the destination tells their packets from the host's own traffic.
+    ///
+    /// The NIC's ingress hook also sees the frames of its VLAN interfaces, which have the same MAC address. `meta protocol`
+    /// looks past a VLAN tag, but the frame's own EtherType does not.
     pub(super) fn for_relaying_router(&self, protocol: Value) -> Option<Rule> {
+        let untagged: u16 = if protocol == IP { 0x0800 } else { 0x86dd };
         (self.wanted.router && self.wanted.is_relay_mode()).then(|| {
             rule(
-                "The VIP is a gateway, so one host forwards each packet that is not for a local address.",
+                "The VIP is a gateway, so one host forwards each untagged packet that is not for a local address.",
                 "to other addresses",
                 vec![
                     Statement::Compare(Expr::Protocol, Op::Eq, protocol),
+                    Statement::Compare(Expr::Raw(ETHERTYPE), Op::Eq, Value::Raw(untagged.to_be_bytes().into())),
                     Statement::Compare(Expr::DestinationType, Op::Eq, OTHER_MACHINE),
                     goto(ROUTED),
                 ],

@@ -41,6 +41,8 @@ pub enum Statement {
     SetMac(Field, MacAddr),
     /// `@base,offset,length set bytes`: writes a field that nft has no name for. No checksum is updated.
     SetRaw(RawField, Vec<u8>),
+    /// `tcp urgptr set number`: writes the urgent pointer and updates the TCP checksum.
+    SetUrgentPointer(u16),
     /// `field set expr map @map`: looks up the value in the map and writes the resulting address. Evaluation continues
     /// only if the lookup succeeds.
     SetMacFrom(Field, Expr, String),
@@ -48,8 +50,6 @@ pub enum Statement {
     SetPacketTypeHost,
     /// `meta pkttype set other`: treats the frame as if it had been sent to another machine's address.
     SetPacketTypeOther,
-    /// `ether daddr set ether saddr`: addresses the frame to its sender.
-    AddressToSender,
     /// `meta mark set number`.
     SetMark(u32),
     /// `meta priority set number`.

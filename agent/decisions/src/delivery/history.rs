@@ -251,7 +251,7 @@ mod tests {
     }
 
     fn probe(host: &str, sent_ms: u64) -> Probe {
-        Probe { host: host.into(), incarnation: 7, sent_ms, v6: false, number: None }
+        Probe { host: host.into(), incarnation: 7, sent_ms, v6: false, number: None, relay: None }
     }
 
     fn three_hosts() -> ProbeHistory {

@@ -5,15 +5,19 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_core::report::HostState;
+use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
 use onemac_core::view::ConfigId;
 
-use super::{Announcer, Members, Route};
+use super::leftover::LeftoverTraffic;
+use super::{Announcer, Member, Members, Route};
 use crate::agent::Agent;
 use crate::core_config;
 
 /// A stopping agent exits once no neighbour has sent it a packet for this long.
 const QUIET: Duration = Duration::from_secs(1);
+/// The same for `onemac drain --wait`. It is longer, because the host may be switched off without further ado.
+const QUIET_AFTER_DRAIN: Duration = Duration::from_secs(3);
 
 /// What the kernel needs to know about the other live hosts.
 #[derive(Clone, Debug, Default)]
@@ -45,6 +49,8 @@ impl OwnVips {
 pub struct RelayRole {
     /// The host that receives each VIP's traffic.
     pub receivers: BTreeMap<IpAddr, String>,
+    /// Whether the network is routed, so that the traffic which reaches a standby is lost.
+    pub is_network_routed: bool,
     members: Members,
     /// Whether the kernel's routes reflect `members`.
     is_routed: bool,
@@ -57,21 +63,16 @@ pub struct RelayRole {
     /// The active configuration, and when it became active.
     config: Option<(ConfigId, Time)>,
     announcer: Announcer,
-    linger: Option<Linger>,
-}
-
-/// The traffic that reaches a host after it has left.
-#[derive(Debug)]
-struct Linger {
-    until: Time,
-    last_packet: Time,
-    packets: Option<u64>,
+    /// The traffic that reaches this host while it should get none.
+    leftover: Option<LeftoverTraffic>,
+    /// When a host that has left stops relaying at the latest.
+    linger_until: Option<Time>,
 }
 
 impl RelayRole {
     /// Follows any change among the hosts. Returns the routes if the kernel needs new ones.
     pub fn tick(&mut self, now: Time, agent: &Agent) -> Option<Routes> {
-        let (config, me) = (agent.configs.active(), &agent.configs.me.name);
+        let config = agent.configs.active();
         let is_new = self.config.is_none_or(|(id, _)| id != agent.config());
         if is_new {
             self.config = Some((agent.config(), now));
@@ -84,12 +85,7 @@ impl RelayRole {
         // The ownership tables change when the hosts agree.
         self.is_routed &= self.was_agreed || !agent.agreed();
         self.was_agreed = agent.agreed();
-        if agent.state() == HostState::Left && self.receivers.values().any(|host| host != me) {
-            let until = now + config.timing.drain_timeout;
-            self.linger.get_or_insert(Linger { until, last_packet: now, packets: None });
-        } else {
-            self.linger = None;
-        }
+        self.watch_leftover_traffic(now, agent);
         // After a restart or a reload, the routes in the kernel are better than incomplete reports.
         let is_informed =
             agent.agreed() || self.config.is_some_and(|(_, at)| now.since(at) >= config.timing.lease);
@@ -100,6 +96,24 @@ impl RelayRole {
         let routes = routes(&self.members, agent);
         self.routed_hosts.clone_from(&routes.hosts);
         Some(routes)
+    }
+
+    fn watch_leftover_traffic(&mut self, now: Time, agent: &Agent) {
+        let me = &agent.configs.me.name;
+        let lingers = agent.state() == HostState::Left && self.receivers.values().any(|host| host != me);
+        let limit = self.linger_until.unwrap_or(now + agent.configs.active().timing.drain_timeout);
+        self.linger_until =
+            lingers.then(|| agent.stop_deadline().map_or(limit, |deadline| deadline.min(limit)));
+        let owns_nothing = |local: &Member| local.claims.values().all(SliceSet::is_empty);
+        let expects_nothing = (agent.state() == HostState::Draining || self.is_network_routed)
+            && self.members.0.get(me).is_some_and(owns_nothing);
+        if !lingers && !expects_nothing {
+            return self.leftover = None;
+        }
+        let leftover = self.leftover.get_or_insert(LeftoverTraffic::new(now));
+        if !lingers && agent.moving_slices().values().any(|slices| !slices.is_empty()) {
+            leftover.record_connections(now);
+        }
     }
 
     /// Returns the routes that the kernel needs before a change of slice states, if it does not know all hosts yet.
@@ -131,22 +145,36 @@ impl RelayRole {
         self.is_routed && has_lease && self.announcer.poll(now)
     }
 
-    /// Records the kernel's count of packets to relay, or `None` if it could not be read. It is only needed once the
-    /// host [has left](Self::has_left).
-    pub fn record_packets(&mut self, now: Time, packets: Option<u64>) {
-        if let Some(linger) = self.linger.as_mut().filter(|linger| linger.packets != packets) {
-            (linger.packets, linger.last_packet) = (packets, now);
-        }
+    /// Returns how often [`Self::record_packets`] must be called, if at all.
+    pub fn counting_interval(&self) -> Option<Duration> {
+        // A host may stay drained for days.
+        self.leftover.as_ref().map(|_| if self.linger_until.is_some() { QUIET / 10 } else { QUIET / 2 })
     }
 
-    /// Returns whether this host has left the cluster and neighbours may still be sending to it.
-    pub fn has_left(&self) -> bool {
-        self.linger.is_some()
+    /// Records the kernel's count of packets to relay, or `None` if it could not be read.
+    pub fn record_packets(&mut self, now: Time, packets: Option<u64>) {
+        if let Some((leftover, packets)) = self.leftover.as_mut().zip(packets) {
+            leftover.record(now, packets);
+        }
     }
 
     /// Returns whether this host has left the cluster but should keep relaying.
     pub fn is_lingering(&self, now: Time) -> bool {
-        self.linger.as_ref().is_some_and(|linger| now < linger.until && now.since(linger.last_packet) < QUIET)
+        self.linger_until.is_some_and(|until| now < until) && !self.is_quiet_for(now, QUIET)
+    }
+
+    /// Returns whether this host is drained, and no machine sends it VIP traffic any more.
+    pub fn is_idle(&self, now: Time) -> bool {
+        self.is_quiet_for(now, QUIET_AFTER_DRAIN)
+    }
+
+    /// Returns whether a machine keeps sending VIP traffic to this host, although it should get none.
+    pub fn has_stale_sender(&self, now: Time) -> bool {
+        self.leftover.as_ref().is_some_and(|leftover| leftover.persists(now))
+    }
+
+    fn is_quiet_for(&self, now: Time, duration: Duration) -> bool {
+        self.leftover.as_ref().is_some_and(|leftover| leftover.is_quiet_for(now, duration))
     }
 }
 

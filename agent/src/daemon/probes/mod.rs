@@ -8,6 +8,7 @@
 
 mod counters;
 mod reachability;
+mod relay;
 mod report;
 pub mod resolution;
 mod sockets;
@@ -15,6 +16,8 @@ mod tap;
 mod targets;
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use onemac_config::{ClusterConfig, Link};
@@ -22,19 +25,21 @@ use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
+use onemac_decisions::delivery::relay::{Packet, RelayTests};
 use onemac_decisions::delivery::{
-    DeliveryMonitor, Evidence, ProbeConfig, Round, TICK_INTERVAL, version_of, versions,
+    DeliveryMonitor, Evidence, Probe, ProbeConfig, Round, TICK_INTERVAL, version_of, versions,
 };
 use onemac_rules::MacAddr;
 
 use self::counters::Counters;
 use self::reachability::Prober;
+use self::relay::RelayTestIo;
 use self::resolution::{ProbeContext, ResolutionProbes};
 use self::sockets::{LocalAddresses, Sockets};
 use self::tap::Tap;
 use super::context::Context;
 use crate::config::setup;
-use crate::gossip::probe;
+use crate::gossip::{probe, relay_test};
 use crate::kernel::packet::PacketSocket;
 use crate::kernel::{Kernel, PathState};
 
@@ -48,6 +53,9 @@ pub struct Probes {
     from: BTreeSet<MacAddr>,
     counters: Counters,
     tap: Tap,
+    relay_io: RelayTestIo,
+    /// The config file, which the advice for a network that does not flood refers to. `None` in relay mode.
+    flooding_config: Option<PathBuf>,
     pub resolution: ResolutionProbes,
     prober: Prober,
 }
@@ -63,6 +71,9 @@ impl Probes {
             from: BTreeSet::new(),
             counters: Counters::default(),
             tap: Tap::default(),
+            relay_io: RelayTestIo::default(),
+            flooding_config: (context.config.link != Link::Relay)
+                .then(|| std::path::absolute(&context.file).unwrap_or_else(|_| context.file.clone())),
             resolution: ResolutionProbes::default(),
             prober: Prober::default(),
         }
@@ -71,6 +82,25 @@ impl Probes {
     /// Returns the time since the last probe from `host`.
     pub fn age(&self, now: Time, host: &str, version: IpVersion) -> Option<Duration> {
         self.monitor.history().age(now, host, version)
+    }
+
+    /// Returns the state of the relay test.
+    pub fn relay_tests(&mut self) -> &mut RelayTests {
+        &mut self.monitor.relay
+    }
+
+    /// Returns the TCP ports on which local servers listen. They are only known in relay mode.
+    pub fn listening_ports(&self) -> Vec<u16> {
+        self.relay_io.listening_ports()
+    }
+
+    /// Returns whether a peer's lack of layer 2 heartbeats is explained by the platform. Clouds pass only ARP and IP,
+    /// which is all that relay mode needs.
+    pub fn is_reachable_without_frames(&self, now: Time, host: &str) -> bool {
+        let timeout = self.monitor.history().silence_timeout() * 3;
+        let has_probes = |version| self.age(now, host, version).is_some_and(|age| age < timeout);
+        self.flooding_config.is_none() && IpVersion::BOTH.into_iter().any(has_probes)
+            || self.monitor.relay.routed_peers().any(|peer| peer == host)
     }
 
     /// Returns the next probe deadline for which a heartbeat would not wake the event loop anyway.
@@ -112,24 +142,28 @@ impl Probes {
         if self.monitor.reconfigure(now, probe_config(config)) {
             self.sockets = Sockets::default();
         }
+        self.monitor.relay.shares_gossip_interface = self.own.contains(context.host.gossip.ip());
         self.monitor.begin_tick(now, agent, path.up);
         self.sockets.open(now, &config.vips, self.monitor.config().port, &context.warnings);
-        if peer_macs(now, config, agent).any(|mac| !self.from.contains(&MacAddr(mac))) {
-            self.from.extend(peer_macs(now, config, agent).map(MacAddr));
+        if peers(now, config, agent).any(|(_, mac)| !self.from.contains(&MacAddr(mac))) {
+            self.from.extend(peers(now, config, agent).map(|(_, mac)| MacAddr(mac)));
             kernel.netfilter.allow_probes_from(self.from.clone());
         }
-        for probe in self.sockets.read(&context.secrets.keys()) {
-            self.monitor.record(now, agent, &probe);
+        let mut received = self.sockets.read(&context.secrets.keys());
+        if config.link == Link::Relay && !(path.up && self.read_test_packets(now, config, agent)) {
+            // The packets that these probes announce may have arrived unseen.
+            received.iter_mut().flat_map(|probe| &mut probe.relay).for_each(|fields| fields.sent = None);
         }
+        received.iter().for_each(|probe| self.monitor.record(now, agent, probe));
         self.warn_about_loss(&context.warnings);
         if self.send_socket.as_ref().is_none_or(|socket| !socket.is_bound_to(path.index)) {
             // Use protocol 0, because the socket is only used for sending.
             self.send_socket = PacketSocket::open(path.index, 0).ok();
         }
-        if let Some(socket) = &self.send_socket
+        if self.send_socket.is_some()
             && let Some(round) = self.monitor.poll_round(now, agent)
         {
-            self.send(now, socket, &round, context, agent, path);
+            self.send(now, round, context, agent, path);
         }
         let wanted = self.monitor.wanted_evidence(now, agent);
         let [v4, v6] = IpVersion::BOTH.map(|version| kernel.cannot_serve(version));
@@ -141,29 +175,55 @@ impl Probes {
         self.monitor.assess(now, agent, &evidence)
     }
 
-    fn send(
-        &self,
-        now: Time,
-        socket: &PacketSocket,
-        round: &Round,
-        context: &Context,
-        node: &Node,
-        path: &PathState,
-    ) {
+    /// Records the packets of the relay test. Returns `false` if some may have been missed.
+    fn read_test_packets(&mut self, now: Time, config: &ClusterConfig, node: &Node) -> bool {
+        self.relay_io.refresh(now, &config.vips);
+        let port = self.monitor.config().port;
+        self.monitor.relay.ports = relay::ports_to_test(config, &self.relay_io.listening_ports(), port);
+        let Some(packets) = self.relay_io.read() else { return false };
+        for relay_test::Received { sender, version, packet, client_port } in packets {
+            if let Some((host, _)) = peers(now, config, node).find(|(_, mac)| *mac == sender) {
+                self.monitor.relay.record_packet(host, version, packet, client_port);
+            }
+        }
+        true
+    }
+
+    fn send(&mut self, now: Time, round: Round, context: &Context, node: &Node, path: &PathState) {
+        let (Some(socket), config) = (&self.send_socket, &context.config) else { return };
+        // Ignore errors. If the queue is full or the interface is down, the other hosts should see the probe as lost.
+        let send = |frame: Option<Vec<u8>>| drop(frame.map(|frame| socket.send(&frame)));
+        let (port, keys) = (self.monitor.config().port, context.secrets.keys());
         let size = if round.is_large { self.own.frame_size() } else { 0 };
-        let ProbeConfig { vips, port, .. } = self.monitor.config();
-        for probe in &round.probes {
-            let Some(to) = vips.iter().find(|vip| vip.is_ipv6() == probe.v6) else { continue };
-            let Some(from) = self.own.address(version_of(to), vips) else { continue };
-            let payload = probe::sign(probe, &context.secrets.keys());
-            for mac in destinations(now, &context.config, node) {
-                // Ignore errors. If the queue is full or the interface is down, the other hosts should see this probe as
-                // lost.
-                let _ = probe::frame((path.mac, mac), from, *to, *port, &payload).map(|mut frame| {
+        let syn_acks = self.monitor.relay.take_syn_acks();
+        for probe in round.probes {
+            let Some(&vip) = config.vips.iter().find(|vip| vip.is_ipv6() == probe.v6) else { continue };
+            let version = version_of(&vip);
+            let Some(source) = self.own.address(version, &config.vips) else { continue };
+            let send_test = |mac, request, packet| {
+                send(relay_test::frame((path.mac, mac), vip, port, request, packet));
+            };
+            let send_probe = |mac, probe: &Probe| {
+                let [from, to] = [source, vip].map(|address| SocketAddr::new(address, port));
+                send(probe::frame((path.mac, mac), from, to, &probe::sign(probe, &keys)).map(|mut frame| {
                     // Pad the frame. The receiver discards everything after the IP packet.
                     frame.resize(frame.len().max(size), 0);
-                    socket.send(&frame)
-                });
+                    frame
+                }));
+            };
+            if config.link != Link::Relay {
+                send_probe(config.mac.octets(), &probe);
+                continue;
+            }
+            for (_, request) in syn_acks.iter().filter(|(of, _)| *of == version) {
+                send_test(path.mac, *request, Packet::SynAck);
+            }
+            for (host, mac) in peers(now, config, node) {
+                let fields = self.monitor.relay.poll_fields(host, version);
+                if let Some(request) = fields.sent {
+                    request.step.packets().iter().for_each(|packet| send_test(mac, request, *packet));
+                }
+                send_probe(mac, &Probe { relay: Some(fields), ..probe.clone() });
             }
         }
     }
@@ -173,17 +233,12 @@ fn probe_config(config: &ClusterConfig) -> ProbeConfig {
     ProbeConfig::new(config, setup::probe_port(config))
 }
 
-/// Returns the MAC addresses of the peers that exchange probes with this host.
-fn peer_macs<'a>(now: Time, config: &'a ClusterConfig, node: &'a Node) -> impl Iterator<Item = [u8; 6]> + 'a {
+/// Returns the names and MAC addresses of the peers that exchange probes with this host.
+fn peers<'a>(
+    now: Time,
+    config: &'a ClusterConfig,
+    node: &'a Node,
+) -> impl Iterator<Item = (&'a str, [u8; 6])> {
     let peers = config.hosts.iter().filter(move |host| node.probing_peer(now, &host.name).is_some());
-    peers.filter_map(|host| node.peer_mac(&host.name))
-}
-
-/// Returns the MAC addresses to which probes are sent, which are those that client packets are sent to.
-fn destinations(now: Time, config: &ClusterConfig, node: &Node) -> Vec<[u8; 6]> {
-    if config.link == Link::Relay {
-        peer_macs(now, config, node).collect()
-    } else {
-        vec![config.mac.octets()]
-    }
+    peers.filter_map(|host| Some((host.name.as_str(), node.peer_mac(&host.name)?)))
 }

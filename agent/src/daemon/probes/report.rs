@@ -6,6 +6,7 @@ use onemac_core::delivery::{Arrival, IpVersion, PerVersion};
 use onemac_core::node::{HostStatus, Status};
 use onemac_core::time::Time;
 use onemac_decisions::delivery::Loss;
+use onemac_decisions::delivery::relay::Outcome;
 
 use super::Probes;
 use crate::control::messages::ProbeAges;
@@ -18,6 +19,25 @@ impl Probes {
     pub fn seen_ms(&self, now: Time, host: &str) -> PerVersion<Option<u64>> {
         let ms = |version| self.age(now, host, version).map(|age| age.as_millis() as u64);
         PerVersion { v4: ms(IpVersion::V4), v6: ms(IpVersion::V6) }
+    }
+
+    /// Returns the worst result of the relay test for the packets that `host` relays to this host, as the status names
+    /// it. Returns `None` if there is none yet.
+    pub fn relay_test(&self, now: Time, host: &str) -> Option<String> {
+        let outcomes = IpVersion::BOTH.map(|version| self.monitor.relay.outcome(now, host, version));
+        let cause = |outcome: &Outcome| match outcome {
+            Outcome::Passed => None,
+            Outcome::Failed { cause, .. } => Some(*cause),
+        };
+        let worst = outcomes.iter().flatten().filter_map(cause).min();
+        outcomes.iter().any(Option::is_some).then(|| worst.map_or("passed", |cause| cause.as_str()).into())
+    }
+
+    /// Returns whether, in relay mode, machines may still be sending VIP traffic to `host`.
+    pub fn has_vip_traffic(&self, now: Time, host: &str, me: &str) -> bool {
+        let tests = &self.monitor.relay;
+        self.flooding_config.is_none()
+            && if host == me { !tests.is_idle } else { tests.peer_has_traffic(now, host) }
     }
 
     /// Returns which hosts receive probes from which others. The row for `me` uses local data, and the other rows come
@@ -60,21 +80,25 @@ impl Probes {
         // If no host receives probes, no individual host is marked as having a delivery failure.
         let nobody = alive().nth(1).is_some()
             && super::versions(&self.monitor.config().vips).iter().any(nobody_is_reached);
-        let nobody = nobody.then_some(ProbeFault::NoHostReached);
+        let is_relay_mode = self.flooding_config.is_none();
+        let nobody = nobody.then(|| match self.flooding_config.clone() {
+            Some(config_file) => ProbeFault::NoHostReached { config_file },
+            None => ProbeFault::HostsIsolated { port },
+        });
         // A switch that has learned the cluster MAC on one port sends all traffic to that port.
         let mut reached = alive().filter(|host| !host.report.no_delivery);
         let alone = match (reached.next(), reached.next()) {
-            (Some(one), None) if alive().count() > 2 => Some(&one.name),
+            (Some(one), None) if alive().count() > 2 && !is_relay_mode => Some(&one.name),
             _ => None,
         };
         let problem = |status: &HostStatus| {
             let host = status.name.clone();
             Some(match (status.report.no_delivery, status.report.delivery.arrival) {
                 (true, Arrival::Dropped) => ProbeFault::DroppedOnHost { host },
-                (true, _) if let Some(alone) = alone => {
-                    ProbeFault::ClusterMacLearned { host, receiver: alone.clone() }
-                }
-                (true, _) => ProbeFault::HostNotReached { host },
+                (true, _) => match alone {
+                    Some(alone) => ProbeFault::ClusterMacLearned { host, receiver: alone.clone() },
+                    None => ProbeFault::HostNotReached { host, is_relay_mode },
+                },
                 (false, Arrival::Filtered) => ProbeFault::ProbesFiltered { host, port },
                 _ => return None,
             })

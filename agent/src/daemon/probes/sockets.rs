@@ -145,6 +145,11 @@ impl LocalAddresses {
         });
     }
 
+    /// Returns whether an address is one of this host's own on the service interface.
+    pub(super) fn contains(&self, address: IpAddr) -> bool {
+        self.found.lock().0.get(version_of(&address)).contains(&address)
+    }
+
     /// Returns whether an address belongs to an on-link neighbour rather than a client behind a router.
     pub(super) fn is_on_link(&self, address: IpAddr) -> bool {
         self.subnets.lock().iter().any(|subnet| subnet.contains(&address))

@@ -6,12 +6,14 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use onemac_decisions::delivery::relay::Cause;
 use onemac_decisions::delivery::return_path::Missing;
 use onemac_rules::MacAddr;
 use serde::{Deserialize, Serialize};
 
-use super::codes::{Code, host, network};
+use super::codes::{Code, host, network, service};
 use super::firewall::FirewallFault;
+use super::probe::relay;
 use super::text::Text;
 use crate::config::instance::describe_owner;
 use crate::kernel::IPV6_MTU;
@@ -62,6 +64,21 @@ pub enum ClientFault {
         interface: String,
         missing: Missing,
     },
+    /// Only sent to peers; the host itself has the details in [`super::LocalFault::RoleHookFailed`]. The arguments and the
+    /// output are left out, because they may contain secrets.
+    RoleHookFailed {
+        service: String,
+        role: String,
+    },
+    RelayedPacketsDropped {
+        cause: Cause,
+        /// This host, and those that relay to it.
+        hosts: Vec<String>,
+        services: Vec<String>,
+    },
+    TrafficNotMoved {
+        is_relayed: bool,
+    },
 }
 
 /// The reason why an interface cannot use IPv6.
@@ -90,6 +107,9 @@ impl ClientFault {
             Self::ReversePathFilter { .. } => &network::REVERSE_PATH_FILTER,
             Self::VipConflict(_) => &network::VIP_CONFLICT,
             Self::ReturnPathLost { .. } => &network::RETURN_PATH_LOST,
+            Self::RoleHookFailed { .. } => &service::ROLE_HOOK_FAILED,
+            Self::RelayedPacketsDropped { .. } => &network::RELAYED_PACKETS_DROPPED,
+            Self::TrafficNotMoved { .. } => &network::TRAFFIC_NOT_MOVED,
         }
     }
 
@@ -179,6 +199,23 @@ impl ClientFault {
                      networking; if you removed it on purpose, run `onemac restart`",
                 )
             }
+            Self::RoleHookFailed { service, role } => Text::new(
+                format!(
+                    "the `{role}` hook of service {service} failed, so its server may be in the wrong state"
+                ),
+                "run `onemac status` for the error, and `journalctl -u onemac` for the hook's output",
+            ),
+            Self::RelayedPacketsDropped { cause, hosts, services } => relay::dropped(*cause, hosts, services),
+            Self::TrafficNotMoved { is_relayed: false } => Text::new(
+                "the network routes VIP traffic to this host, which is not active, so those clients get no reply",
+                "move the floating address by running the command of the `active` role hook on the active host",
+            ),
+            Self::TrafficNotMoved { is_relayed: true } => Text::new(
+                "VIP traffic still arrives at this host although it is out of service, so those clients would lose \
+                 service if it were switched off",
+                "the router has probably ignored the gratuitous ARP: clear its ARP and neighbour entries for the VIPs, \
+                 or wait until they expire; if a route or a cloud's floating address points to this host, move it",
+            ),
         }
     }
 }

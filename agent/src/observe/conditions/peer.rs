@@ -53,7 +53,8 @@ impl ReportedFault {
                 hosts.dedup();
             }
         }
-        for fault in own {
+        // The hooks of two hosts fail separately, so this host's failure must not hide a peer's.
+        for fault in own.iter().filter(|it| !matches!(it, Self::Known(ClientFault::RoleHookFailed { .. }))) {
             groups.remove(&fault.describe());
         }
         groups.into_values().map(|(fault, hosts)| Condition::Peer { hosts, fault }).collect()
@@ -74,8 +75,12 @@ impl ReportedFault {
         let Text { what, advice } = self.describe();
         let hosts = hosts.join(", ");
         let advice = match self {
-            // The fault is on the senders, which the advice names, rather than on the hosts that report it.
-            Self::Known(ClientFault::LossFrom { .. }) => advice,
+            // The fault is not on the hosts that report it, and the advice says where it is.
+            Self::Known(
+                ClientFault::LossFrom { .. }
+                | ClientFault::RelayedPacketsDropped { .. }
+                | ClientFault::TrafficNotMoved { .. },
+            ) => advice,
             _ => format!("on {hosts}: {advice}"),
         };
         Text::new(format!("{hosts}: {what}"), advice)
@@ -84,6 +89,7 @@ impl ReportedFault {
 
 #[cfg(test)]
 mod tests {
+    use onemac_decisions::delivery::relay::Cause;
     use onemac_decisions::delivery::return_path::Missing;
 
     use super::super::{FirewallFault, Ipv6Fault, LocalConflict, Traffic};
@@ -99,7 +105,8 @@ mod tests {
             firewall(FirewallFault::Drops { traffic, protocol, to: (vip, 53), interface, tracked: true })
         };
         let lost = |missing| ReturnPathLost { is_ipv6: true, interface: name(), missing };
-        let cases: [(ClientFault, &[u8]); 18] = [
+        let dropped = |cause| RelayedPacketsDropped { cause, hosts: vec![name()], services: Vec::new() };
+        let cases: [(ClientFault, &[u8]); 24] = [
             (Ipv6Unavailable(Ipv6Fault::SmallMtu { interface: name(), mtu: 100 }), b"\0\0\x01e\x64"),
             (Ipv6Unavailable(Ipv6Fault::Disabled { interface: name() }), b"\0\x01\x01e"),
             (ConntrackFull { max: 128 }, b"\x01\x80\x01"),
@@ -136,6 +143,12 @@ mod tests {
             (lost(Missing::Address), b"\x0a\x01\x01e\0"),
             (lost(Missing::LinkLocalAddress), b"\x0a\x01\x01e\x01"),
             (lost(Missing::DefaultRoute), b"\x0a\x01\x01e\x02"),
+            (RoleHookFailed { service: name(), role: "r".into() }, b"\x0b\x01e\x01r"),
+            (dropped(Cause::Routed), b"\x0c\0\x01\x01e\0"),
+            (dropped(Cause::SourceFilter), b"\x0c\x01\x01\x01e\0"),
+            (dropped(Cause::TcpBlocked), b"\x0c\x02\x01\x01e\0"),
+            (dropped(Cause::StatefulFirewall), b"\x0c\x03\x01\x01e\0"),
+            (TrafficNotMoved { is_relayed: true }, b"\x0d\x01"),
         ];
         for (fault, bytes) in cases {
             assert_eq!(fault.encode(), bytes, "{fault:?}");

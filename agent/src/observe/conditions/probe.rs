@@ -1,18 +1,32 @@
 //! Network faults that the probes of all hosts reveal together, and their messages.
 
+pub(super) mod relay;
+
+use std::path::PathBuf;
+
 use onemac_core::delivery::IpVersion;
+use onemac_decisions::delivery::relay::Cause;
 use onemac_rules::MacAddr;
 
 use super::codes::{Code, network};
 use super::text::Text;
 
+/// The firewall of an unrelated virtual machine gets flooded packets too, and sends its rejections from their
+/// destination MAC address.
+const NEIGHBOUR_FIREWALL: &str = "another guest's firewall that rejects the flooded packets makes the switch learn the \
+    cluster MAC (on Proxmox, find the port with `bridge fdb`, and change that guest's input policy from REJECT to DROP)";
+
 /// A network fault that is derived from the probe results of all hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeFault {
     /// No host receives delivery probes.
-    NoHostReached,
+    NoHostReached { config_file: PathBuf },
+    /// The same in relay mode, where the hosts send them directly to each other.
+    HostsIsolated { port: u16 },
+    /// The network drops relayed packets, but no client depends on them now.
+    RelayUnavailable { cause: Cause, hosts: Vec<String> },
     /// A host misses VIP traffic that other hosts receive.
-    HostNotReached { host: String },
+    HostNotReached { host: String, is_relay_mode: bool },
     /// A host misses VIP traffic, and only `receiver` gets it.
     ClusterMacLearned { host: String, receiver: String },
     /// VIP traffic reaches a host, which drops it or cannot reply.
@@ -36,11 +50,13 @@ pub enum ProbeFault {
 impl ProbeFault {
     pub(super) fn code(&self) -> &'static Code {
         match self {
-            Self::NoHostReached
+            Self::NoHostReached { .. }
+            | Self::HostsIsolated { .. }
             | Self::HostNotReached { .. }
             | Self::ClusterMacLearned { .. }
             | Self::DroppedOnHost { .. }
             | Self::ProbesFiltered { .. } => &network::VIP_TRAFFIC_NOT_RECEIVED,
+            Self::RelayUnavailable { .. } => &network::RELAYED_PACKETS_DROPPED,
             Self::ForeignHost { .. } => &network::VIP_CONFLICT,
             Self::RepliesBlocked { .. } => &network::ARP_REPLIES_BLOCKED,
             Self::GatewayUnreachable { .. } => &network::GATEWAY_UNREACHABLE,
@@ -49,7 +65,7 @@ impl ProbeFault {
 
     pub(super) fn is_critical(&self) -> bool {
         match self {
-            Self::NoHostReached | Self::ForeignHost { .. } => true,
+            Self::NoHostReached { .. } | Self::HostsIsolated { .. } | Self::ForeignHost { .. } => true,
             Self::GatewayUnreachable { answered, .. } => answered.is_empty(),
             _ => false,
         }
@@ -57,17 +73,37 @@ impl ProbeFault {
 
     pub(super) fn text(&self) -> Text {
         match self {
-            Self::NoHostReached => Text::new(
-                "no host receives the probes sent to the cluster MAC, so clients may be unable to reach the VIP",
-                "enable unknown-unicast flooding on the switch, or with `link: multicast` or `igmp`, forward the \
-                 multicast group to the hosts' ports (see docs/switches.md); if the network cannot flood, use \
-                 `link: relay`, which only needs the hosts to reach each other directly; each host also needs its own \
-                 address of the VIP's IP version on the VIP interface",
+            Self::NoHostReached { config_file } => Text::new(
+                "no host receives the probes sent to the cluster MAC, so clients may be unable to reach the VIP; either \
+                 the network does not flood, or the switch has learned the cluster MAC on another machine's port",
+                format!(
+                    "if the network cannot flood (VMware, Hyper-V, OpenStack), use `link: relay`: {}; otherwise enable \
+                     unknown-unicast flooding on the switch, or forward the group of `link: multicast` or `igmp` (see \
+                     docs/switches.md); {NEIGHBOUR_FIREWALL}; each host also needs its own address of the VIP's IP \
+                     version on the VIP interface",
+                    relay::switch_to_relay_mode(config_file)
+                ),
             ),
-            Self::HostNotReached { host } => Text::new(
+            Self::HostsIsolated { port } => Text::new(
+                "the hosts do not receive each other's probes, so relayed packets are probably lost too",
+                format!(
+                    "turn off port isolation between the hosts, and allow UDP port {port} to the VIPs in the \
+                     hypervisor's firewall or the security group; each host also needs its own address of the VIP's IP \
+                     version on the VIP interface; in a routed cloud, follow docs/how-to/routed-clouds.md"
+                ),
+            ),
+            Self::RelayUnavailable { cause, hosts } => relay::unavailable(*cause, hosts),
+            Self::HostNotReached { host, is_relay_mode } => Text::new(
                 format!("{host} is not receiving VIP traffic, or only part of it, although other hosts are"),
-                "enable unknown-unicast flooding on its switch port, and check for filters, storm control or a wrong \
-                 VLAN; other hosts are serving its clients in the meantime",
+                match is_relay_mode {
+                    true => "check its switch port for filters, port isolation or a wrong VLAN, or in a routed cloud, \
+                             follow docs/how-to/routed-clouds.md; other hosts are serving its clients in the meantime"
+                        .into(),
+                    false => format!(
+                        "enable unknown-unicast flooding on its switch port, and check for filters, storm control or a \
+                         wrong VLAN; {NEIGHBOUR_FIREWALL}; other hosts are serving its clients in the meantime"
+                    ),
+                },
             ),
             Self::ClusterMacLearned { host, receiver } => Text::new(
                 format!(
@@ -76,7 +112,7 @@ impl ProbeFault {
                 ),
                 format!(
                     "clear that entry from the switch's MAC table, or wait a few minutes for it to age out; do not \
-                     drain or stop {receiver} until then"
+                     drain or stop {receiver} until then; if the entry comes back, {NEIGHBOUR_FIREWALL}"
                 ),
             ),
             Self::DroppedOnHost { host } => Text::new(

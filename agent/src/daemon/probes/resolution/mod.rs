@@ -5,6 +5,7 @@ mod problems;
 mod proxy;
 pub(super) mod sockets;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use onemac_core::delivery::{IpVersion, PerVersion};
@@ -13,6 +14,7 @@ use onemac_core::probe_results::Fault;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::delivery::ProbeHistory;
+use onemac_decisions::delivery::relay::moves_vips_by_hook;
 use onemac_decisions::resolution::{FrameKind, LocalState, Reply, ResolutionMonitor, Transmit, VipHolder};
 use onemac_rules::MacAddr;
 
@@ -63,6 +65,8 @@ pub struct ResolutionProbes {
     sockets: Option<ReplySockets>,
     received: Vec<ReceivedFrame>,
     proxy: ReplyProxy,
+    /// The MAC addresses of the routers that have replied.
+    routers: BTreeMap<IpAddr, [u8; 6]>,
 }
 
 impl ResolutionProbes {
@@ -134,7 +138,14 @@ impl ResolutionProbes {
             return None;
         }
         if !here.context.config.vips.contains(&address) {
+            if here.agent.reachability.router_states().any(|(router, _)| router == address) {
+                self.routers.insert(address, mac.0);
+            }
             return frame.starts_with(&here.path.mac).then_some(ReceivedFrame::Reply(address, mac));
+        }
+        // The router of a routed network answers for every address, including a VIP that it delivers to another host.
+        if self.routers.values().any(|router| *router == mac.0) && moves_vips_by_hook(&here.context.config) {
+            return None;
         }
         let reply = Reply { vip: address, advertised: mac.0, sender, is_multicast: frame[0] & 1 == 1 };
         let peer = here.with_state(|local| self.monitor.record_reply(local, reply).map(str::to_owned));

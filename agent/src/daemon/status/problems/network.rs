@@ -11,12 +11,13 @@ const MISSED_FRAMES: u32 = 100;
 
 impl Detector<'_> {
     pub(super) fn link_faults(&self) -> Vec<Condition> {
-        let Snapshot { now, agent, context, .. } = *self.snapshot;
+        let Snapshot { now, agent, context, probes, .. } = *self.snapshot;
         let small_mtu = agent.exchange.small_mtu_hosts(now).map(String::from).collect();
         let limit = context.config.timing.heartbeat * MISSED_FRAMES;
         let can_tell = self.is_serving() && now.since(agent.started) > limit;
         let sends_no_frames = |host: &HostStatus| {
             agent.exchange.last_frame_from(&host.name).is_none_or(|at| now.since(at) > limit)
+                && !probes.is_reachable_without_frames(now, &host.name)
         };
         let elsewhere = self.peer_names(|host| can_tell && host.alive && sends_no_frames(host));
         let interface = context.host.interface.clone();

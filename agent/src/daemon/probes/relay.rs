@@ -1,0 +1,112 @@
+//! I/O for the relay test ([`onemac_decisions::delivery::relay`]): receives its packets, and finds TCP ports to test.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nix::libc;
+use onemac_config::{ClusterConfig, Protocol};
+use onemac_core::time::Time;
+use parking_lot::Mutex;
+
+use crate::config::instance::names;
+use crate::gossip::relay_test::{self, Received};
+use crate::kernel::connection_reset;
+use crate::kernel::packet::PacketSocket;
+use crate::kernel::packet_filter::{capture, jump_if_equal, load};
+
+/// Interval at which the listening ports are read.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of ports to try. Each one delays the result if the network drops everything.
+const PORTS_MAX: usize = 8;
+/// Maximum number of packets read per tick, which is twice the number of probes.
+const READ_MAX: usize = 128;
+
+/// What the relay test needs from the kernel.
+#[derive(Default)]
+pub(super) struct RelayTestIo {
+    socket: Option<PacketSocket>,
+    /// The index of the macvlan interface, and the TCP ports on which servers listen for the VIPs.
+    found: Arc<Mutex<(Option<u32>, Vec<u16>)>>,
+    next_refresh: Time,
+}
+
+impl RelayTestIo {
+    /// Periodically looks up the interface and the ports, on another thread because the kernel may be slow to respond.
+    pub(super) fn refresh(&mut self, now: Time, vips: &[IpAddr]) {
+        if now >= self.next_refresh || self.socket.is_none() {
+            self.next_refresh = now + REFRESH_INTERVAL;
+            let (found, vips) = (Arc::clone(&self.found), vips.to_vec());
+            tokio::task::spawn_blocking(move || {
+                let index = nix::net::if_::if_nametoindex(names().vip_interface.as_str()).ok();
+                let ports = connection_reset::listening_ports(&vips).unwrap_or_default();
+                *found.lock() = (index, Vec::from_iter(ports));
+            });
+        }
+    }
+
+    pub(super) fn listening_ports(&self) -> Vec<u16> {
+        self.found.lock().1.clone()
+    }
+
+    /// Returns the packets that have arrived, or `None` if the socket may have missed some.
+    pub(super) fn read(&mut self) -> Option<Vec<Received>> {
+        let index = self.found.lock().0?;
+        let (mut received, mut buffer) = (Vec::new(), [0; relay_test::LENGTH]);
+        if let Some(socket) = &self.socket {
+            for _ in 0..READ_MAX {
+                let Ok(Some(length)) = socket.try_receive(&mut buffer) else { break };
+                received.extend(relay_test::parse(&buffer[..length]));
+            }
+            if socket.is_bound_to(index) {
+                return Some(received);
+            }
+        }
+        self.socket = open(index).ok();
+        None
+    }
+}
+
+/// Opens a socket for the packets from the test clients, which it recognises by the first word of their address.
+fn open(index: u32) -> std::io::Result<PacketSocket> {
+    let program = [
+        load(4, 14 + 12),
+        jump_if_equal(onemac_rules::TEST_CLIENT4.into(), 2, 0),
+        load(4, 14 + 8),
+        jump_if_equal((onemac_rules::TEST_CLIENT6.to_bits() >> 96) as u32, 0, 1),
+        capture(relay_test::LENGTH as u32),
+        capture(0),
+    ];
+    PacketSocket::open_with_filter(index, libc::ETH_P_ALL as u16, &program)
+}
+
+/// Returns the TCP ports to test, starting with those that a firewall outside the host is most likely to admit.
+pub(super) fn ports_to_test(config: &ClusterConfig, listening: &[u16], probe_port: u16) -> Vec<u16> {
+    let services = || config.services.iter().filter(|service| service.protocols.contains(&Protocol::Tcp));
+    let is_configured = |port: &u16| services().flat_map(|it| &it.ports).any(|range| range.contains(*port));
+    let (served, mut others): (Vec<u16>, Vec<u16>) = listening.iter().copied().partition(is_configured);
+    // Intrusion detection systems take an interest in repeated connections to SSH.
+    others.sort_by_key(|port| *port == 22);
+    let configured = services().filter_map(|service| service.probe_port(None));
+    let mut ports = Vec::new();
+    for port in served.into_iter().chain(configured).chain(others).chain([probe_port]) {
+        if ports.len() < PORTS_MAX && !ports.contains(&port) {
+            ports.push(port);
+        }
+    }
+    ports
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn service_ports_are_tested_first_and_ssh_last() {
+        let text = "cluster: a\nsecret_file: s\nlink: relay\nvips: [192.0.2.53]\n\
+                    hosts: [{ name: a, gossip: '192.0.2.1:7946', interface: eth0 }]\n\
+                    services: [{ name: web, ports: [80, 443] }, { name: vpn, ports: [1194], protocols: [udp] }]";
+        let config = onemac_config::parse("a.yaml", text).unwrap();
+        assert_eq!(ports_to_test(&config, &[22, 443, 9100], 7946), [443, 80, 9100, 22, 7946]);
+    }
+}
