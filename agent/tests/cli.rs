@@ -295,7 +295,9 @@ fn import_produces_valid_config_and_reports_omissions() {
     let table = "-A -t 192.0.2.80:80 -s rr\n-a -t 192.0.2.80:80 -r 10.0.0.1:80 -g -w 1\n";
     let whole = dir.write("whole.rules", table, 0o644);
     let config = dir.write("whole.yaml", &run_ok(&["import", "ipvsadm", &whole]), 0o644);
-    assert!(run_ok(&["check", &config]).contains("1 VIP,"));
+    assert!(run_err(2, &["check", &config]).contains("could not find this host's own IP address"));
+    let filled = fs::read_to_string(&config).unwrap().replace("ADDRESS-OF-director", "192.0.2.1");
+    assert!(run_ok(&["check", &dir.write("filled.yaml", &filled, 0o644)]).contains("1 VIP,"));
     let part = dir.write("part.rules", &format!("{table}--set 900 120 300\n"), 0o644);
     let out = onemac(&["import", "ipvsadm", &part]);
     assert_eq!((out.status.code(), out.stdout), (Some(1), fs::read(&config).unwrap()));

@@ -100,8 +100,8 @@ impl Checker {
             let given = server.map_or(CommandInput::Nothing, |address| {
                 CommandInput::Server(SocketAddr::new(*address, *port))
             });
-            let said = exec::run(command, user.as_deref(), given, clock, &mut self.lingering).await?;
-            self.percentage = percentage(&said);
+            let output = exec::run(command, user.as_deref(), given, clock, &mut self.lingering).await?;
+            self.percentage = percentage(&output);
             return Ok(());
         }
         let places = self.target.endpoints(&self.kind);
@@ -113,20 +113,20 @@ impl Checker {
             let attempt = this.attempt(address, protocol, clock).await;
             attempt.map_err(|why| Failure::at(address, protocol, why))
         });
-        let (mut said, mut failures) = (Vec::new(), Vec::new());
+        let (mut percentages, mut failures) = (Vec::new(), Vec::new());
         for result in join_all(attempts).await {
             match result {
-                Ok(percentage) => said.push(percentage),
+                Ok(percentage) => percentages.push(percentage),
                 Err(failure) => failures.push(failure),
             }
         }
-        let others = failures.len().saturating_sub(1);
-        match failures.into_iter().next() {
+        let mut failures = failures.into_iter();
+        match failures.next() {
             None => {
-                self.percentage = said.into_iter().flatten().min();
+                self.percentage = percentages.into_iter().flatten().min();
                 Ok(())
             }
-            Some(first) => Err(first.with_others(others)),
+            Some(first) => Err(first.with_others(failures)),
         }
     }
 

@@ -1,22 +1,17 @@
-//! Runs a command, either as a health check or with data on its standard input. It runs in its own process group, which
-//! is killed on timeout.
-//!
-//! Commands are started with posix_spawn and never with fork, because fork holds the allocator and memory map locks and
-//! would block the agent's main loop. posix_spawn cannot run code before exec, so setpriv(1) is used to change the
-//! user.
+//! Runs a command as a health check or as a hook. It runs in its own process group, which is killed on timeout.
 
 use std::fs;
-use std::io::{self, Write};
+use std::io::{self, Seek, Write};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use nix::libc;
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use onemac_config::{Role, RoleHook};
-use rustix::process::{Pid, PidfdFlags, Signal, getegid, geteuid, kill_process_group, pidfd_open};
+use rustix::process::{Pid, PidfdFlags, Signal, geteuid, kill_process_group, pidfd_open};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncReadExt, Interest};
 use tokio::net::unix::pipe::Receiver;
@@ -24,22 +19,17 @@ use tokio::runtime::Handle;
 
 use crate::clock::Deadline;
 use crate::failure::{MAX_EXCERPT_LEN, excerpt, io_text};
-use crate::own_address::LOCAL_CHECK_GID;
-use crate::sandbox::Sandbox;
+use crate::hook_log::HookLog;
+use crate::launch::{COMMAND_ENVIRONMENT, Launch, USER};
+use crate::sandbox::{Sandbox, scripts_are_unrestricted};
+use crate::stop_jobs;
 
-/// The user that commands run as by default.
-const USER: &str = "nobody";
-/// Group for a numeric user ID that is not in `/etc/passwd`. This is Debian's `nogroup`.
-const NOGROUP: u32 = 65534;
-/// Paths at which util-linux installs setpriv.
-const SETPRIV: [&str; 2] = ["/usr/bin/setpriv", "/bin/setpriv"];
-/// Environment of every command.
-const ENVIRONMENT: [(&str, &str); 2] =
-    [("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"), ("LC_ALL", "C.UTF-8")];
 /// Maximum output of a command, in KiB. A command that writes more is killed.
 const OUTPUT_KIB: usize = 1024;
 /// Makes the OOM killer pick a command first (see `oom_score_adj` in proc(5)). The agent itself is picked last.
 const OOM_SCORE: &str = "1000";
+/// The score of a command that may start a daemon, which inherits it.
+const NEUTRAL_OOM_SCORE: &str = "0";
 
 /// A command that is run repeatedly as the agent's own user, each time with data on its standard input.
 ///
@@ -58,14 +48,12 @@ impl Hook {
         Hook { command, lingering: None }
     }
 
-    /// Runs the command to completion, or kills it after `limit`. At most 4,000 bytes of `input` are passed to it.
+    /// Runs the command to completion, or kills it after `limit`.
     ///
     /// # Errors
     /// Returns a short message that explains why the command could not be run or how it failed.
     pub async fn run(&mut self, input: &[u8], limit: Duration) -> Result<(), String> {
         let user = geteuid().as_raw().to_string();
-        // An empty pipe has room for at least a page, so writing does not wait for the command to read.
-        let input = &input[..input.len().min(4000)];
         let clock = Deadline::start(limit);
         run(&self.command, Some(&user), CommandInput::Input(input), clock, &mut self.lingering)
             .await
@@ -105,6 +93,17 @@ pub(crate) enum CommandInput<'a> {
     Role(&'a str, Role),
 }
 
+impl CommandInput<'_> {
+    /// Returns the log for the output of a hook. Checks run too often for their output to be logged.
+    fn log(self) -> Option<HookLog> {
+        match self {
+            Self::Nothing | Self::Server(_) => None,
+            Self::Input(_) => Some(HookLog::new("`on_event` command".into())),
+            Self::Role(service, role) => Some(HookLog::new(format!("`{role}` hook of service {service}"))),
+        }
+    }
+}
+
 /// Runs a command to completion and returns the start of its output. A command that was killed on timeout but has not
 /// exited yet is stored in `lingering`.
 pub(crate) async fn run(
@@ -119,14 +118,24 @@ pub(crate) async fn run(
     }
     *lingering = None;
     let (mut running, mut output) = start(command, user, given)?;
-    let mut said = CapturedOutput::default();
-    let watched = clock.step("did not finish", watch(&running, &mut output, &mut said)).await;
-    // Kill the rest of the group too. The group ID cannot have been reused, because the leader has not been reaped.
-    running.kill();
-    said.drain_pipe(&output);
-    let has_exited = matches!(watched, Ok(Ok(())));
+    let mut captured = CapturedOutput { log: given.log(), ..CapturedOutput::default() };
+    let is_role_hook = matches!(given, CommandInput::Role(..));
+    let watched = tokio::select! {
+        watched = clock.step("did not finish", watch(&running, &mut output, &mut captured)) => watched,
+        never = stop_jobs::keep_unblocking(running.group), if is_role_hook => match never {},
+    };
+    // keepalived lets a notify script leave work to a background process.
+    let spares_group = is_role_hook && scripts_are_unrestricted() && matches!(watched, Ok(Ok(())));
+    if !spares_group {
+        // Kill the rest of the group too. The group ID cannot have been reused, because the leader has not been reaped.
+        running.kill();
+    }
+    captured.drain_pipe(&output);
+    if let Some(log) = captured.log.take().filter(|_| spares_group) {
+        log.follow(output);
+    }
     let why = match (watched, running.status()) {
-        (Ok(Ok(())), Some(status)) if status.success() => return Ok(said.first),
+        (Ok(Ok(())), Some(status)) if status.success() => return Ok(captured.first),
         (Ok(Ok(())), Some(status)) => status_text(status),
         (Ok(Ok(())), None) => "the exit status of the command is unknown".to_owned(),
         (Ok(Err(why)) | Err(why), _) => why,
@@ -134,12 +143,9 @@ pub(crate) async fn run(
     if !running.reaped {
         *lingering = Some(running);
     }
-    let output = excerpt(&said.last);
-    // Hints refer to the `user` key, which `on_event` does not have.
+    let output = excerpt(&captured.last);
     let has_user_key = !matches!(given, CommandInput::Input(_));
-    let hint = (has_exited && has_user_key)
-        .then(|| Sandbox::detect(unprivileged(user)).hint(command, &output))
-        .flatten();
+    let hint = Sandbox::detect(unprivileged(user).filter(|_| has_user_key)).hint(command, &output);
     let why = if output.is_empty() { why } else { format!("{why}: {output}") };
     Err(match hint {
         Some(hint) => format!("{why} ({hint})"),
@@ -159,7 +165,12 @@ fn start(
     given: CommandInput<'_>,
 ) -> Result<(Running, Receiver), String> {
     let is_check = matches!(given, CommandInput::Nothing | CommandInput::Server(_));
-    let mut prepared = prepare(command, user, is_check)?;
+    let is_unrestricted = scripts_are_unrestricted();
+    let prefix = Launch { user, is_check, is_unrestricted }.prefix()?;
+    let mut prepared = Command::new(&prefix[0]);
+    // None of these options makes the standard library use fork.
+    prepared.args(&prefix[1..]).args(command).env_clear().envs(COMMAND_ENVIRONMENT);
+    prepared.current_dir("/").stdin(Stdio::null()).process_group(0);
     let fail = |error: io::Error| format!("cannot start the command: {}", io_text(&error));
     match given {
         CommandInput::Nothing => {}
@@ -172,9 +183,11 @@ fn start(
             prepared.env("ONEMAC_SERVICE", service).env("ONEMAC_ROLE", role.to_string());
         }
         CommandInput::Input(input) => {
-            let (reader, mut writer) = io::pipe().map_err(fail)?;
-            writer.write_all(input).map_err(fail)?;
-            prepared.stdin(reader);
+            // Writing to a pipe would block if the input is large and the command does not read it.
+            let file = memfd_create(c"input", MFdFlags::MFD_CLOEXEC).map_err(|errno| fail(errno.into()))?;
+            let mut file = fs::File::from(file);
+            file.write_all(input).and_then(|()| file.rewind()).map_err(fail)?;
+            prepared.stdin(file);
         }
     }
     let (reader, writer) = io::pipe().map_err(fail)?;
@@ -189,7 +202,8 @@ fn start(
     match end {
         Ok(end) => {
             // The command may already have exited.
-            let _ = fs::write(format!("/proc/{}/oom_score_adj", child.id()), OOM_SCORE);
+            let score = if is_unrestricted { NEUTRAL_OOM_SCORE } else { OOM_SCORE };
+            let _ = fs::write(format!("/proc/{}/oom_score_adj", child.id()), score);
             Ok((Running { child, group, end, reaped: false }, output))
         }
         Err(error) => {
@@ -214,80 +228,12 @@ fn register_pidfd(process: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     registered.map_err(io::Error::from)
 }
 
-/// Builds the setpriv invocation for a command, avoiding options that would make the standard library use fork.
-fn prepare(command: &[String], user: Option<&str>, is_check: bool) -> Result<Command, String> {
-    let Some(setpriv) = SETPRIV.iter().find(|path| Path::new(path).exists()) else {
-        return Err(format!("cannot start the command: {} is missing; install util-linux", SETPRIV[0]));
-    };
-    let mut prepared = Command::new(setpriv);
-    // Kill the command when the agent exits.
-    prepared.arg("--pdeathsig=KILL");
-    let identity = identity(user)?;
-    if let Some((uid, _)) = identity {
-        prepared.args([format!("--reuid={uid}").as_str(), "--no-new-privs", "--inh-caps=-all"]);
-    }
-    match identity.map_or(getegid().as_raw(), |(_, gid)| gid) {
-        // The nftables rules keep this group's packets for a VIP on this host. The user's own group is retained for
-        // file access.
-        gid if is_check && geteuid().is_root() => {
-            prepared.args([format!("--regid={LOCAL_CHECK_GID}"), format!("--groups={gid}")]);
-        }
-        gid if identity.is_some() => drop(prepared.args([&format!("--regid={gid}"), "--clear-groups"])),
-        _ => {}
-    }
-    prepared
-        .args(command)
-        .env_clear()
-        .envs(ENVIRONMENT)
-        .current_dir("/")
-        .stdin(Stdio::null())
-        .process_group(0);
-    Ok(prepared)
-}
-
-/// Returns the user and group IDs to switch to, or `None` to keep the agent's own.
-fn identity(user: Option<&str>) -> Result<Option<(u32, u32)>, String> {
-    let own = geteuid();
-    if user.is_none() && !own.is_root() {
-        return Ok(None);
-    }
-    let user = user.unwrap_or(USER);
-    let (uid, gid) = look_up_user(user)?;
-    match (uid == own.as_raw(), own.is_root()) {
-        (true, _) => Ok(None),
-        (false, true) => Ok(Some((uid, gid))),
-        (false, false) => Err(format!("the agent must run as root to run a command as {user}")),
-    }
-}
-
-/// Returns the user ID and group ID with which a command runs as `user`.
-///
-/// Only `/etc/passwd` is read, because lookups in other user databases may hang.
-///
-/// # Errors
-///
-/// Returns a message for the operator if the file cannot be read or does not list the name.
-pub fn look_up_user(user: &str) -> Result<(u32, u32), String> {
-    let users =
-        fs::read_to_string("/etc/passwd").map_err(|e| format!("cannot read /etc/passwd: {}", io_text(&e)))?;
-    find_user(&users, user).ok_or_else(|| {
-        format!("user {user} does not exist in /etc/passwd; for an LDAP or NIS user, give the numeric ID")
-    })
-}
-
-/// Looks up a user by name or numeric ID in the contents of `/etc/passwd`.
-fn find_user(users: &str, user: &str) -> Option<(u32, u32)> {
-    let number = user.parse().ok();
-    let known = users.lines().find_map(|line| {
-        let mut fields = line.split(':');
-        let (name, uid, gid) = (fields.next()?, fields.nth(1)?.parse().ok()?, fields.next()?.parse().ok()?);
-        (name == user || number == Some(uid)).then_some((uid, gid))
-    });
-    known.or(number.map(|uid| (uid, NOGROUP)))
-}
-
 /// Reads the output until the command exits, even if other processes still hold the pipe open.
-async fn watch(running: &Running, output: &mut Receiver, said: &mut CapturedOutput) -> Result<(), String> {
+async fn watch(
+    running: &Running,
+    output: &mut Receiver,
+    captured: &mut CapturedOutput,
+) -> Result<(), String> {
     let mut open = true;
     let mut buffer = [0; 4096];
     loop {
@@ -298,8 +244,8 @@ async fn watch(running: &Running, output: &mut Receiver, said: &mut CapturedOutp
             read = output.read(&mut buffer), if open => read.map_err(|error| io_text(&error))?,
         };
         open = length > 0;
-        said.add(&buffer[..length]);
-        if said.total > OUTPUT_KIB * 1024 {
+        captured.add(&buffer[..length]);
+        if captured.total > OUTPUT_KIB * 1024 {
             return Err(format!("wrote more than {OUTPUT_KIB} KiB"));
         }
     }
@@ -345,24 +291,28 @@ struct CapturedOutput {
     first: Vec<u8>,
     last: Vec<u8>,
     total: usize,
+    log: Option<HookLog>,
 }
 
 impl CapturedOutput {
-    fn add(&mut self, said: &[u8]) {
-        let room = MAX_EXCERPT_LEN.saturating_sub(self.total).min(said.len());
-        self.first.extend_from_slice(&said[..room]);
-        self.total += said.len();
-        self.last.extend_from_slice(said);
+    fn add(&mut self, bytes: &[u8]) {
+        if let Some(log) = &mut self.log {
+            log.add(bytes);
+        }
+        let room = MAX_EXCERPT_LEN.saturating_sub(self.total).min(bytes.len());
+        self.first.extend_from_slice(&bytes[..room]);
+        self.total += bytes.len();
+        self.last.extend_from_slice(bytes);
         let beyond = self.last.len().saturating_sub(MAX_EXCERPT_LEN);
         self.last.drain(..beyond);
     }
 
-    /// Drains the data that is already in the pipe. The process group has stopped writing, and this does not wait for
-    /// other writers.
+    /// Drains the data that is already in the pipe, without waiting for processes that are still running.
     fn drain_pipe(&mut self, output: &Receiver) {
         let mut buffer = [0; 4096];
+        // `try_read` would find nothing unless the runtime has already seen that the pipe is readable.
         while self.total <= OUTPUT_KIB * 1024
-            && let Ok(length @ 1..) = output.try_read(&mut buffer)
+            && let Ok(length @ 1..) = nix::unistd::read(output, &mut buffer)
         {
             self.add(&buffer[..length]);
         }
@@ -382,24 +332,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_are_found_by_name_and_number() {
-        let users =
-            "root:x:0:0:root:/root:/bin/sh\nbroken\nnobody:x:65534:65533:nobody:/:/usr/sbin/nologin\n";
-        assert_eq!(find_user(users, "nobody"), Some((65534, 65533)));
-        assert_eq!(find_user(users, "65534"), Some((65534, 65533)));
-        assert_eq!(find_user(users, "1234"), Some((1234, NOGROUP)));
-        assert_eq!(find_user(users, "x"), None);
-    }
-
-    #[test]
     fn keeps_start_and_end_of_output() {
-        let mut said = CapturedOutput::default();
+        let mut captured = CapturedOutput::default();
         for _ in 0..1000 {
-            said.add(b"some words and ");
+            captured.add(b"some words and ");
         }
-        said.add(b"the end");
-        assert_eq!((said.last.len(), said.total), (MAX_EXCERPT_LEN, 15_007));
-        assert!(said.last.ends_with(b"and the end"));
-        assert!(said.first.len() == MAX_EXCERPT_LEN && said.first.starts_with(b"some words and some"));
+        captured.add(b"the end");
+        assert_eq!((captured.last.len(), captured.total), (MAX_EXCERPT_LEN, 15_007));
+        assert!(captured.last.ends_with(b"and the end"));
+        assert!(
+            captured.first.len() == MAX_EXCERPT_LEN && captured.first.starts_with(b"some words and some")
+        );
     }
 }

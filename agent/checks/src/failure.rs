@@ -1,9 +1,10 @@
 //! Short, one-line descriptions of why a check attempt failed.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use onemac_config::Protocol;
 
@@ -15,24 +16,24 @@ pub(crate) const MAX_EXCERPT_LEN: usize = 200;
 pub struct Failure {
     place: Option<(SocketAddr, Protocol)>,
     why: String,
-    /// Number of other endpoints that also failed.
-    others: usize,
+    /// The other endpoints that also failed.
+    others: Vec<(SocketAddr, Protocol)>,
 }
 
 impl Failure {
     pub(crate) fn at(address: SocketAddr, protocol: Protocol, why: String) -> Self {
-        Failure { place: Some((address, protocol)), why, others: 0 }
+        Failure { place: Some((address, protocol)), why, others: Vec::new() }
     }
 
-    pub(crate) fn with_others(self, others: usize) -> Self {
-        Failure { others, ..self }
+    pub(crate) fn with_others(self, others: impl Iterator<Item = Failure>) -> Self {
+        Failure { others: others.filter_map(|other| other.place).collect(), ..self }
     }
 }
 
 /// Creates a failure that has no endpoint, such as a failed command or a configuration error.
 impl From<String> for Failure {
     fn from(why: String) -> Self {
-        Failure { place: None, why, others: 0 }
+        Failure { place: None, why, others: Vec::new() }
     }
 }
 
@@ -42,9 +43,14 @@ impl fmt::Display for Failure {
             write!(f, "{address}/{protocol}: ")?;
         }
         f.write_str(&self.why)?;
-        match self.others {
-            0 => Ok(()),
-            others => write!(f, " ({others} more failed)"),
+        let first = self.place.map(|(address, _)| address.ip());
+        let addresses: BTreeSet<IpAddr> =
+            self.others.iter().map(|(address, _)| address.ip()).filter(|it| Some(*it) != first).collect();
+        match (&Vec::from_iter(addresses)[..], self.others.first()) {
+            ([], None) => Ok(()),
+            ([], Some((_, protocol))) => write!(f, " (it also fails over {protocol})"),
+            ([address], _) => write!(f, " (it also fails at {address})"),
+            (several, _) => write!(f, " (it also fails at {} other addresses)", several.len()),
         }
     }
 }
@@ -66,8 +72,8 @@ pub(crate) fn io_text(error: &io::Error) -> String {
 }
 
 /// Sanitises text from a server or command into one line of at most [`MAX_EXCERPT_LEN`] bytes without control characters.
-pub(crate) fn excerpt(said: &[u8]) -> String {
-    let text = String::from_utf8_lossy(said);
+pub(crate) fn excerpt(bytes: &[u8]) -> String {
+    let text = String::from_utf8_lossy(bytes);
     let words: Vec<&str> =
         text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|w| !w.is_empty()).collect();
     let mut line = words.join(" ");
@@ -88,10 +94,13 @@ mod tests {
         let place = "192.0.2.53:53".parse().unwrap();
         let failure = Failure::at(place, Protocol::Udp, "no response within 500 ms".to_owned());
         assert_eq!(failure.to_string(), "192.0.2.53:53/udp: no response within 500 ms");
-        assert_eq!(
-            failure.with_others(2).to_string(),
-            "192.0.2.53:53/udp: no response within 500 ms (2 more failed)"
-        );
+        let with = |others: &[&str]| {
+            let at = |address: &&str| Failure::at(address.parse().unwrap(), Protocol::Tcp, String::new());
+            failure.clone().with_others(others.iter().map(at)).to_string()
+        };
+        assert!(with(&["192.0.2.53:53"]).ends_with("500 ms (it also fails over tcp)"));
+        assert!(with(&["192.0.2.53:53", "192.0.2.54:53"]).ends_with("(it also fails at 192.0.2.54)"));
+        assert!(with(&["192.0.2.54:53", "192.0.2.55:53"]).ends_with("(it also fails at 2 other addresses)"));
         let v6 =
             Failure::at("[2001:db8::1]:25".parse().unwrap(), Protocol::Tcp, "connection refused".to_owned());
         assert_eq!(v6.to_string(), "[2001:db8::1]:25/tcp: connection refused");

@@ -17,20 +17,25 @@ mod dns;
 mod exec;
 mod failure;
 mod feedback;
+mod hook_log;
 mod http;
+mod launch;
 mod md5;
 mod own_address;
 mod runner;
 mod sandbox;
 mod smtp;
+mod stop_jobs;
 mod tls;
 mod udp;
 
 pub use checker::{Checker, Target, check_once};
-pub use exec::{Hook, look_up_user, run_role_hook};
+pub use exec::{Hook, run_role_hook};
 pub use failure::Failure;
+pub use launch::{COMMAND_ENVIRONMENT, COMMAND_PATH, Launch, look_up_user};
 pub use own_address::{LOCAL_CHECK_GID, LOCAL_SOCKET_PRIORITY};
 pub use runner::{Job, Outcome, Runner, drop_realtime_priority};
+pub use sandbox::{DROP_IN_ADVICE, UNRESTRICTED, is_unaffected};
 
 #[cfg(fuzzing)]
 pub use dns::fuzz::reply as fuzz_dns;

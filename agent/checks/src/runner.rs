@@ -38,11 +38,13 @@ const QUEUE: usize = 1024;
 /// services do not synchronise.
 const JITTER: f64 = 0.1;
 
-/// One service's check.
+/// One check of a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Job {
-    /// The service's name, unique within a list of jobs.
+    /// The service's name.
     pub service: String,
+    /// The position among the service's checks. Together with the name, it is unique within a list of jobs.
+    pub index: usize,
     /// The check with its interval.
     pub check: Check,
     /// The addresses to check.
@@ -50,26 +52,27 @@ pub struct Job {
 }
 
 impl Job {
-    /// Creates the job for a service's configured check, or returns `None` if it has no check. `base` is the directory
-    /// that contains the config file.
+    /// Creates a job for each check of a service. `base` is the directory that contains the config file.
     #[must_use]
-    pub fn new(config: &ClusterConfig, service: &Service, base: &Path) -> Option<Self> {
-        let check = service.check.clone()?;
-        let all = |vips: &[_]| if vips.is_empty() { config.vips.clone() } else { vips.to_vec() };
+    pub fn for_service(config: &ClusterConfig, service: &Service, base: &Path) -> Vec<Self> {
+        let addresses = if service.vips.is_empty() { &config.vips } else { &service.vips };
         let protocols = match &service.protocols[..] {
             // The `default` service covers all protocols.
             [] => vec![Protocol::Tcp, Protocol::Udp],
             some => some.to_vec(),
         };
-        let target = Target {
-            addresses: all(&service.vips),
-            remote: false,
-            port: check.port.or(service.probe_port(None)).unwrap_or(0),
-            protocols,
-            timeout: check.timeout,
-            base: base.to_owned(),
+        let job = |(index, check): (usize, &Check)| {
+            let target = Target {
+                addresses: addresses.clone(),
+                remote: false,
+                port: check.port.or(service.probe_port(None)).unwrap_or(0),
+                protocols: protocols.clone(),
+                timeout: check.timeout,
+                base: base.to_owned(),
+            };
+            Job { service: service.name.clone(), index, check: check.clone(), target }
         };
-        Some(Job { service: service.name.clone(), check, target })
+        service.check.iter().enumerate().map(job).collect()
     }
 }
 
@@ -78,6 +81,8 @@ impl Job {
 pub struct Outcome {
     /// The service's name.
     pub service: String,
+    /// The [`Job::index`] of the check.
+    pub index: usize,
     /// On failure, a short message that explains why the attempt failed.
     pub result: Result<(), String>,
     /// When the attempt finished.
@@ -151,11 +156,11 @@ struct SharedResources {
 impl SharedResources {
     async fn serve(self, mut orders: UnboundedReceiver<Vec<Job>>, mut random: Rng) {
         // Each task has its own `JoinSet`, which aborts the task when it is dropped.
-        let mut running: HashMap<String, (Job, JoinSet<()>)> = HashMap::new();
+        let mut running: HashMap<(String, usize), (Job, JoinSet<()>)> = HashMap::new();
         while let Some(jobs) = orders.recv().await {
             running.retain(|_, (job, _)| jobs.contains(job));
             for job in jobs {
-                running.entry(job.service.clone()).or_insert_with(|| {
+                running.entry((job.service.clone(), job.index)).or_insert_with(|| {
                     let mut task = JoinSet::new();
                     task.spawn(self.clone().run_job(job.clone(), random.fork()));
                     (job, task)
@@ -166,8 +171,8 @@ impl SharedResources {
 
     async fn run_job(self, job: Job, mut random: Rng) {
         let interval = job.check.interval;
-        let mut trier = Checker::new(job.check.kind, job.target);
-        let places = match trier.sockets() {
+        let mut checker = Checker::new(job.check.kind, job.target);
+        let places = match checker.sockets() {
             0 => COMMAND,
             sockets => sockets.min(SOCKETS),
         };
@@ -184,10 +189,16 @@ impl SharedResources {
             let Ok(held) = self.sockets.acquire_many(u32::try_from(places).unwrap_or(u32::MAX)).await else {
                 return;
             };
-            let result = trier.check_once().await.map_err(|failure| failure.to_string());
+            let result = checker.check_once().await.map_err(|failure| failure.to_string());
             drop(held);
-            let percentage = trier.percentage();
-            let outcome = Outcome { service: job.service.clone(), result, at: (self.clock)(), percentage };
+            let percentage = checker.percentage();
+            let outcome = Outcome {
+                service: job.service.clone(),
+                index: job.index,
+                result,
+                at: (self.clock)(),
+                percentage,
+            };
             match self.results.try_send(outcome) {
                 Ok(()) => {}
                 Err(TrySendError::Full(_)) => drop(self.lost.fetch_add(1, Ordering::Relaxed)),
@@ -254,7 +265,8 @@ mod tests {
             - { name: none, ports: [99] }\n\
             - { name: default, check: { type: tcp, port: 22 } }\n";
         let config = onemac_config::parse("a.yaml", text).unwrap();
-        let job = |index: usize| Job::new(&config, &config.services[index], Path::new("/etc/onemac"));
+        let job =
+            |index: usize| Job::for_service(&config, &config.services[index], Path::new("/etc/onemac")).pop();
         let (dns, web) = (job(0).unwrap(), job(1).unwrap());
         assert_eq!((dns.service.as_str(), dns.target.port, dns.target.addresses.len()), ("dns", 5353, 2));
         assert_eq!(dns.target.protocols, [Protocol::Udp]);

@@ -1,62 +1,75 @@
-//! Explains exec checks that fail because of the user they run as or the sandbox of the systemd unit, and not because the service
+//! Explains commands that fail because of the user they run as or the sandbox of the systemd unit, and not because the service
 //! is down.
 
-use std::fs;
+use std::path::Path;
+use std::{env, fs};
+
+/// The environment variable and its value with which the drop-in lifts the restrictions that the agent itself puts on commands.
+pub const UNRESTRICTED: (&str, &str) = ("ONEMAC_SCRIPTS", "unrestricted");
+
+/// The advice for a command that the sandbox may have broken.
+pub const DROP_IN_ADVICE: &str =
+    "install the drop-in /usr/share/onemac/scripts.conf, whose first lines say how";
 
 /// Directories that `ProtectHome=` and `PrivateTmp=` hide.
 const HIDDEN: [&str; 5] = ["/home/", "/root/", "/run/user/", "/tmp/", "/var/tmp/"];
+/// Programs that are known to work in the sandbox.
+const UNAFFECTED: [&str; 3] = ["pgrep", "killall", "systemctl"];
+
+/// Whether commands run as they do under keepalived.
+pub(crate) fn scripts_are_unrestricted() -> bool {
+    env::var_os(UNRESTRICTED.0).is_some_and(|value| value == UNRESTRICTED.1)
+}
+
+/// Whether systemd started this process.
+pub(crate) fn is_systemd_unit() -> bool {
+    env::var_os("INVOCATION_ID").is_some()
+}
 
 /// The restrictions under which a command ran.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sandbox<'a> {
     /// The user of the command; `None` for root.
-    pub(crate) user: Option<&'a str>,
-    /// Whether systemd started the agent.
-    pub(crate) is_unit: bool,
+    user: Option<&'a str>,
+    /// Whether the restrictions of the systemd unit apply.
+    is_sandboxed: bool,
     /// Whether `/proc` hides the processes of other users.
-    pub(crate) hides_processes: bool,
+    hides_processes: bool,
 }
 
 impl<'a> Sandbox<'a> {
     /// Detects the restrictions for a command that runs as `user`, where `None` means root.
     pub(crate) fn detect(user: Option<&'a str>) -> Self {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+        let cannot_gain_privileges = nix::sys::prctl::get_no_new_privs().unwrap_or(false);
         Sandbox {
             user,
-            is_unit: std::env::var_os("INVOCATION_ID").is_some(),
+            is_sandboxed: is_systemd_unit() && cannot_gain_privileges && !scripts_are_unrestricted(),
             hides_processes: hides_processes(&mounts),
         }
     }
 
-    /// Returns the likely cause and fix for a failure with this output, if the restrictions explain it.
+    /// Returns the likely cause and fix for a failure with this output, if the restrictions may explain it.
     pub(crate) fn hint(self, command: &[String], output: &str) -> Option<String> {
         let output = output.to_ascii_lowercase();
-        let says = |phrases: &[&str]| phrases.iter().any(|phrase| output.contains(phrase));
-        let is_denied = says(&[
-            "not permitted",
-            "permission denied",
-            "access denied",
-            "must be root",
-            "no new privileges",
-        ]);
+        let contains = |phrases: &[&str]| phrases.iter().any(|phrase| output.contains(phrase));
+        let is_denied = contains(&["not permitted", "permission denied", "access denied", "must be root"]);
         let is_hidden =
             |word: &str| HIDDEN.iter().any(|dir| word.trim_start_matches(['\'', '"']).starts_with(dir));
-        if self.is_unit
-            && (is_denied || says(&["no such file", "not found"]))
+        let sandbox = |what: &str| Some(format!("the sandbox of the systemd unit {what}; {DROP_IN_ADVICE}"));
+        if self.is_sandboxed
+            && (is_denied || contains(&["no such file", "not found"]))
             && output.split(' ').any(is_hidden)
         {
-            return Some(
-                "the systemd unit hides /home, /root and /tmp; move the file, for example to /usr/local"
-                    .into(),
-            );
+            return sandbox("hides /home, /root and /tmp");
         }
-        if self.is_unit && says(&["read-only file system"]) {
-            return Some(
-                "the systemd unit makes the file system read-only; add ReadWritePaths= with `systemctl edit`"
-                    .into(),
-            );
+        if self.is_sandboxed && contains(&["read-only file system"]) {
+            return sandbox("makes the file system read-only");
         }
-        if self.hides_processes && (output.is_empty() || says(&["no process"])) {
+        if self.is_sandboxed && contains(&["no new privileges"]) {
+            return sandbox("does not allow sudo");
+        }
+        if self.hides_processes && (output.is_empty() || contains(&["no process"])) {
             return Some(
                 "the command cannot see other users' processes (hidepid on /proc, or ProtectProc=); set `user` to the user of the \
                  process it looks for"
@@ -67,17 +80,26 @@ impl<'a> Sandbox<'a> {
         let words = || command.iter().flat_map(|argument| argument.split_whitespace());
         let sends_signal = || words().any(|word| word == "-0") && words().any(|word| word.contains("kill"));
         match self.user {
-            Some(user) if is_denied || output.is_empty() && sends_signal() => {
+            Some(user)
+                if is_denied || contains(&["no new privileges"]) || output.is_empty() && sends_signal() =>
+            {
                 Some(format!("the command runs as {user}; set `user: root` if it needs privileges"))
             }
-            None if is_denied && self.is_unit => Some(
-                "the systemd unit limits root's capabilities; set `user` to the owner of the file or process, or extend \
-                 CapabilityBoundingSet= with `systemctl edit`"
-                    .into(),
-            ),
+            None if is_denied && self.is_sandboxed => sandbox("limits what root may do"),
+            // Commands such as `ss -p` and `mail` fail or hang without a message.
+            _ if self.is_sandboxed && !is_unaffected(command) => Some(format!(
+                "it ran in the sandbox of the systemd unit; if it works in a shell, {DROP_IN_ADVICE}"
+            )),
             _ => None,
         }
     }
+}
+
+/// Whether a command is known to work in the sandbox.
+#[must_use]
+pub fn is_unaffected(command: &[String]) -> bool {
+    let program = command.iter().find(|word| *word != "/usr/bin/env");
+    program.is_some_and(|program| UNAFFECTED.iter().any(|known| Path::new(program).ends_with(known)))
 }
 
 /// Whether the topmost mount on `/proc` has the `hidepid` option, which the kernel only lists when it is on.
@@ -92,10 +114,10 @@ fn hides_processes(mounts: &str) -> bool {
 mod tests {
     use super::*;
 
-    const UNIT: Sandbox<'_> = Sandbox { user: Some("nobody"), is_unit: true, hides_processes: false };
+    const UNIT: Sandbox<'_> = Sandbox { user: Some("nobody"), is_sandboxed: true, hides_processes: false };
 
     fn hint(sandbox: Sandbox<'_>, command: &str, output: &str) -> String {
-        sandbox.hint(&[command.to_owned()], output).unwrap_or_default()
+        sandbox.hint(&command.split(' ').map(String::from).collect::<Vec<_>>(), output).unwrap_or_default()
     }
 
     #[test]
@@ -105,15 +127,18 @@ mod tests {
         assert!(hint(UNIT, "killall -q -0 haproxy", "").contains("`user: root`"));
         assert!(hint(UNIT, "ping", "ping: socket: Operation not permitted").contains("`user: root`"));
         let root = Sandbox { user: None, ..UNIT };
-        assert!(hint(root, "cat", "cat: /run/a/pid: Permission denied").contains("CapabilityBoundingSet="));
+        assert!(hint(root, "cat", "cat: /run/a/pid: Permission denied").contains("scripts.conf"));
     }
 
     #[test]
     fn suggests_fix_for_hidden_files_and_processes() {
         let missing = "setpriv: failed to execute /root/check.sh: No such file or directory";
         assert!(hint(UNIT, "/root/check.sh", missing).contains("hides /home"));
-        assert_eq!(hint(Sandbox { is_unit: false, ..UNIT }, "/root/check.sh", missing), "");
-        assert!(hint(UNIT, "touch", "touch: /var/a: Read-only file system").contains("ReadWritePaths="));
+        assert_eq!(hint(Sandbox { is_sandboxed: false, ..UNIT }, "/root/check.sh", missing), "");
+        assert!(
+            hint(UNIT, "touch", "touch: /var/a: Read-only file system")
+                .contains("read-only; install the drop-in")
+        );
         assert!(hint(Sandbox { hides_processes: true, ..UNIT }, "pgrep nginx", "").contains("hidepid"));
     }
 
@@ -121,7 +146,12 @@ mod tests {
     fn service_that_is_down_gets_no_hint() {
         assert_eq!(hint(UNIT, "pgrep nginx", ""), "");
         assert_eq!(hint(UNIT, "killall -0 haproxy", "haproxy: no process found"), "");
-        assert_eq!(hint(UNIT, "cat", "cat: /run/nginx.pid: No such file or directory"), "");
+    }
+
+    #[test]
+    fn silent_failure_names_the_drop_in_only_in_the_sandbox() {
+        assert!(hint(UNIT, "/etc/keepalived/check.sh", "").contains("scripts.conf"));
+        assert_eq!(hint(Sandbox { is_sandboxed: false, ..UNIT }, "/etc/keepalived/check.sh", ""), "");
     }
 
     #[test]

@@ -52,6 +52,24 @@ const TABLE: &[Row] = &[
         "a role check selects the one host that serves by itself; use `mode: single` without `backends`, or remove the key",
     ),
     (
+        |d| {
+            services(d, "check.active_only", |s| {
+                s.check.iter().any(|check| check.active_only)
+                    && (s.mode != Mode::Single || s.backends.is_some())
+            })
+        },
+        "only an active/standby service has an active host; use `mode: single` without `backends`, or remove `active_only`",
+    ),
+    (
+        |d| {
+            services(d, "check", |s| {
+                let are_commands = s.check.iter().all(|check| matches!(check.kind, CheckKind::Exec { .. }));
+                s.check.len() > 1 && s.backends.as_ref().is_some_and(|b| b.check.is_none() || !are_commands)
+            })
+        },
+        "with `backends`, a list can only have `exec` checks, which test the director itself; put the check for the real servers under `backends`",
+    ),
+    (
         |d| services(d, "all_failed", |s| s.has_role_check() && s.all_failed == AllFailed::Serve),
         "a standby would serve whenever no host passes the role check; remove the key, or remove `role` from the check",
     ),

@@ -93,7 +93,7 @@ fn service(key: &str) -> Option<Value> {
         "all_failed" => keyword::<AllFailed>(),
         "track_interfaces" => list(text(), 1, MAX_TRACKED_INTERFACES),
         "role_hooks" => list(object(&schema::ROLE_HOOK, role_hook), 1, MAX_ROLE_HOOKS),
-        "check" => check_reference(),
+        "check" => json!({ "anyOf": [check_reference(), list(check_reference(), 1, 16)] }),
         "backends" => object(&schema::BACKENDS, backends),
         _ => return None,
     })
@@ -104,6 +104,7 @@ fn role_hook(key: &str) -> Option<Value> {
         "when" => list(keyword::<Role>(), 1, Role::ALL.len()),
         "command" => command(),
         "timeout" => duration(),
+        "repeat" => boolean(),
         _ => return None,
     })
 }
@@ -119,9 +120,9 @@ fn check() -> Value {
             }
             "record" => keyword::<RecordType>(),
             "rcode" => keyword::<Rcode>(),
-            "verify" | "feedback" | "role" => boolean(),
+            "verify" | "feedback" | "role" | "active_only" => boolean(),
             "command" => command(),
-            "interval" | "timeout" => duration(),
+            "interval" | "timeout" | "start_period" => duration(),
             "fall" | "rise" => integer(1, 100_u8),
             _ => return None,
         })

@@ -232,8 +232,8 @@ pub struct Service {
     pub vips: Vec<IpAddr>,
     /// Behaviour when every eligible host is unhealthy.
     pub all_failed: AllFailed,
-    /// The health check for the server that runs on each host.
-    pub check: Option<Check>,
+    /// The health checks for the server that runs on each host, all of which must pass.
+    pub check: Vec<Check>,
     /// Interfaces whose link must be up for a host to count as healthy for this service.
     pub track_interfaces: Vec<String>,
     /// With [`Mode::Single`], the commands that a host runs when its role changes, in order.
@@ -253,10 +253,10 @@ impl Service {
             && self.affinity != Affinity::ClientPort
     }
 
-    /// Whether the service's check tests for the primary role.
+    /// Whether one of the service's checks tests for the primary role.
     #[must_use]
     pub fn has_role_check(&self) -> bool {
-        self.check.as_ref().is_some_and(|check| check.role)
+        self.check.iter().any(|check| check.role)
     }
 
     /// Returns the port on which to probe the service's servers: the check's port if it belongs to the service, or else
@@ -291,7 +291,7 @@ impl Default for Service {
             track: Track::Auto,
             vips: Vec::new(),
             all_failed: AllFailed::Serve,
-            check: None,
+            check: Vec::new(),
             track_interfaces: Vec::new(),
             role_hooks: Vec::new(),
             backends: None,
@@ -310,6 +310,8 @@ pub struct RoleHook {
     pub user: Option<String>,
     /// Time after which the command is killed, 100 ms to 10 min.
     pub timeout: Duration,
+    /// Whether the command also runs when the host changes from one of the roles in `when` to another.
+    pub repeat: bool,
 }
 
 impl RoleHook {
@@ -349,6 +351,29 @@ pub struct Check {
     pub feedback: bool,
     /// Whether the check tests for the primary role, so that a host that fails it is a standby rather than unhealthy.
     pub role: bool,
+    /// Whether the check runs only while this host is active, because a role hook starts the server.
+    pub active_only: bool,
+    /// With `active_only`, how long failures are ignored after the host has become active, unless the check passes sooner.
+    pub start_period: Duration,
+}
+
+impl Check {
+    /// Creates a check with the default settings.
+    #[must_use]
+    pub const fn new(kind: CheckKind) -> Self {
+        Check {
+            kind,
+            port: None,
+            interval: Duration::from_secs(1),
+            timeout: Duration::from_millis(500),
+            fall: 3,
+            rise: 2,
+            feedback: false,
+            role: false,
+            active_only: false,
+            start_period: Duration::from_secs(30),
+        }
+    }
 }
 
 /// The type of a health check. Each variant describes when an attempt succeeds.

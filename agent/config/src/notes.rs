@@ -34,6 +34,10 @@ fn database(service: &Service) -> Option<&'static str> {
     DATABASES.iter().find(has).map(|(_, name)| *name)
 }
 
+fn has_active_hook(service: &Service) -> bool {
+    service.role_hooks.iter().any(|hook| hook.when.contains(&Role::Active))
+}
+
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}; {}", self.what, self.advice)
@@ -55,6 +59,7 @@ impl ClusterConfig {
             .chain(self.preempting_primaries())
             .chain(self.incomplete_role_hooks())
             .chain(self.unchecked())
+            .chain(self.unchecked_active_servers())
             .chain(self.unprivileged_signals())
             .chain(self.unchecked_uplink())
             .chain(self.size())
@@ -119,7 +124,8 @@ impl ClusterConfig {
     fn writable_replicas(&self) -> impl Iterator<Item = Note> {
         let at_risk = |service: &&Service| {
             // A connection test cannot tell a primary from a replica.
-            let can_select = service.check.as_ref().is_some_and(|check| check.kind != CheckKind::Tcp);
+            let can_select =
+                service.check.iter().any(|check| check.kind != CheckKind::Tcp && !check.active_only);
             can_select
                 && service.mode == Mode::Single
                 && service.all_failed == AllFailed::Serve
@@ -162,8 +168,10 @@ impl ClusterConfig {
 
     /// `killall -0` is a common check in keepalived, but only root may signal the process of another user.
     fn unprivileged_signals(&self) -> impl Iterator<Item = Note> {
-        self.services.iter().filter_map(|service| {
-            let CheckKind::Exec { command, user: None } = &service.check.as_ref()?.kind else { return None };
+        let checks =
+            self.services.iter().flat_map(|service| service.check.iter().map(move |check| (service, check)));
+        checks.filter_map(|(service, check)| {
+            let CheckKind::Exec { command, user: None } = &check.kind else { return None };
             let words = || command.iter().flat_map(|argument| argument.split_whitespace());
             let mut programs = words().filter_map(|word| word.rsplit('/').next());
             let program = programs.find(|program| matches!(*program, "kill" | "killall" | "pkill"))?;
@@ -184,7 +192,7 @@ impl ClusterConfig {
             leader
                 .into_iter()
                 .chain([service])
-                .any(|it| it.check.is_some() || !it.track_interfaces.is_empty())
+                .any(|it| !it.check.is_empty() || !it.track_interfaces.is_empty())
         });
         (self.router && !is_checked && self.hosts.len() > 1).then(|| Note {
             what: "router: if a host loses its uplink, there is no failover and its clients cannot reach other networks".into(),
@@ -194,16 +202,30 @@ impl ClusterConfig {
         })
     }
 
+    /// A server that a hook starts does not run on a standby, so an ordinary check is the wrong advice for it.
+    fn unchecked_active_servers(&self) -> impl Iterator<Item = Note> {
+        let is_unchecked = |service: &&Service| {
+            !service.ports.is_empty() && service.check.is_empty() && service.backends.is_none()
+        };
+        let services =
+            self.services.iter().filter(|service| self.hosts.len() > 1 && has_active_hook(service));
+        services.filter(is_unchecked).map(|service| Note {
+            what: format!("no health check for {}: if its server crashes on the active host, there is no failover", service.name),
+            advice: "add a check that runs only on the active host, such as `check: { type: tcp, active_only: true }`".into(),
+        })
+    }
+
     /// Returns a single warning that lists all services without a health check. It is omitted for a single-host
     /// cluster, where a check could not trigger a failover.
     fn unchecked(&self) -> Option<Note> {
         let has_check = |service: &Service| {
-            service.check.is_some()
+            !service.check.is_empty()
                 || service.backends.as_ref().is_some_and(|backends| backends.check.is_some())
         };
         let served = self.services.iter().filter(|service| service.mode != Mode::Off);
         // Do not warn about an unchecked `default`, because the other services may cover all the ports that matter.
-        let unchecked = served.filter(|service| !service.ports.is_empty() && !has_check(service));
+        let unchecked = served
+            .filter(|service| !service.ports.is_empty() && !has_check(service) && !has_active_hook(service));
         let names: Vec<&str> = unchecked.map(|service| service.name.as_str()).collect();
         let (of, advice) = match names.is_empty() {
             true if self.services.is_empty() && !self.router => {

@@ -103,6 +103,14 @@ impl Out {
         let _ = writeln!(self.0, "{:indent$}- {key}: {value}", "");
     }
 
+    /// Writes a service's key whose value is a list, with one entry per line.
+    fn entries(&mut self, key: &str, entries: impl Iterator<Item = String>) {
+        self.open(4, key);
+        for entry in entries {
+            let _ = writeln!(self.0, "      - {entry}");
+        }
+    }
+
     fn host(&mut self, host: &Host) {
         self.entry(2, "name", &text(&host.name));
         self.line(4, "gossip", format_args!("\"{}\"", host.gossip));
@@ -134,17 +142,16 @@ impl Out {
         if service.all_failed != AllFailed::Serve {
             self.line(4, "all_failed", service.all_failed);
         }
-        if let Some(check) = &service.check {
-            self.line(4, "check", inline(check));
+        match &service.check[..] {
+            [] => {}
+            [check] => self.line(4, "check", inline(check)),
+            several => self.entries("check", several.iter().map(inline)),
         }
         if !service.track_interfaces.is_empty() {
             self.line(4, "track_interfaces", words(&service.track_interfaces));
         }
         if !service.role_hooks.is_empty() {
-            self.open(4, "role_hooks");
-        }
-        for hook in &service.role_hooks {
-            let _ = writeln!(self.0, "      - {}", role_hook(hook));
+            self.entries("role_hooks", service.role_hooks.iter().map(role_hook));
         }
         if let Some(backends) = &service.backends {
             self.backends(backends);
@@ -228,6 +235,7 @@ fn role_hook(hook: &RoleHook) -> String {
     out.key("command", words(&hook.command));
     out.some("user", hook.user.as_deref().map(text));
     out.key("timeout", duration::print(hook.timeout));
+    out.some("repeat", (!hook.repeat).then_some(false));
     out.end()
 }
 
@@ -241,6 +249,10 @@ fn inline(check: &Check) -> String {
     out.key("rise", check.rise);
     out.some("feedback", check.feedback.then_some(true));
     out.some("role", check.role.then_some(true));
+    if check.active_only {
+        out.key("active_only", true);
+        out.key("start_period", duration::print(check.start_period));
+    }
     out.end()
 }
 

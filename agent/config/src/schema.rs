@@ -199,7 +199,7 @@ pub(crate) static SERVICE: Section = Section {
         optional("track", "`auto`, `always`, `sessions` or `never`"),
         optional("vips", "a list with a subset of the top-level VIPs"),
         optional("all_failed", "`serve` or `silent`"),
-        optional("check", "a mapping with at least `type`"),
+        optional("check", "a mapping with at least `type`, or a list of them"),
         optional("track_interfaces", "a list of interface names"),
         optional("role_hooks", "a list of mappings with `when` and `command`"),
         optional("backends", "a mapping with at least `method` and `servers`"),
@@ -209,6 +209,7 @@ pub(crate) static SERVICE: Section = Section {
         ("conntrack", "track"),
         ("tracked", "track"),
         ("proto", "protocols"),
+        ("checks", "check"),
         ("healthcheck", "check"),
         ("health_check", "check"),
         ("health", "check"),
@@ -234,6 +235,7 @@ pub(crate) static ROLE_HOOK: Section = Section {
         required("command", "a list with the absolute path of an executable, followed by its arguments"),
         optional("user", "a user name or numeric user ID"),
         optional("timeout", "a duration from 100ms to 10m"),
+        optional("repeat", "`true` or `false`"),
     ],
     synonyms: &[("on", "when"), ("script", "command")],
 };
@@ -282,6 +284,8 @@ pub(crate) static CHECK: Section = Section {
         optional("rise", "an integer from 1 to 100"),
         optional("feedback", "`true` or `false`"),
         optional("role", "`true` or `false`"),
+        optional("active_only", "`true` or `false`"),
+        optional("start_period", "a duration from 0s to 1h"),
     ],
     synonyms: &[
         ("kind", "type"),
@@ -313,6 +317,9 @@ pub(crate) static CHECK: Section = Section {
         ("successes", "rise"),
         ("agent", "feedback"),
         ("load", "feedback"),
+        ("only_active", "active_only"),
+        ("grace", "start_period"),
+        ("initial_delay", "start_period"),
     ],
 };
 

@@ -33,7 +33,7 @@ fn ms(ms: u64) -> Duration {
 }
 
 fn check(kind: CheckKind, port: Option<u16>) -> Check {
-    Check { kind, port, interval: ms(1000), timeout: ms(500), fall: 3, rise: 2, feedback: false, role: false }
+    Check { port, interval: ms(1000), timeout: ms(500), fall: 3, rise: 2, ..Check::new(kind) }
 }
 
 fn dns_check(query: &str) -> CheckKind {
@@ -86,14 +86,14 @@ fn parses_spec_example() {
             ServiceHost { name: "ns2".into(), weight: Some(3) },
         ],
         vips: vec![ip("192.0.2.53")],
-        check: Some(check(dns_check("example.org"), None)),
+        check: vec![check(dns_check("example.org"), None)],
         ..Service::default()
     };
     let web = Service {
         name: "web".into(),
         ports: vec![PortRange::single(80), PortRange::single(443)],
         protocols: vec![Protocol::Tcp],
-        check: Some(check(http_check("/healthz"), Some(80))),
+        check: vec![check(http_check("/healthz"), Some(80))],
         ..Service::default()
     };
     let command = ["/usr/bin/wg", "show", "wg0"].map(String::from).into();
@@ -101,7 +101,7 @@ fn parses_spec_example() {
         name: "vpn".into(),
         ports: vec![PortRange::single(51820)],
         protocols: vec![Protocol::Udp],
-        check: Some(check(CheckKind::Exec { command, user: Some("nobody".into()) }, None)),
+        check: vec![check(CheckKind::Exec { command, user: Some("nobody".into()) }, None)],
         ..Service::default()
     };
     let mail = Service {
@@ -387,7 +387,7 @@ services:
 ";
     let config = accept(text);
     assert_eq!(config.mac.to_string(), "02:bf:00:00:00:53", "from the IPv6 VIP");
-    assert_eq!(config.services[2].check.as_ref().unwrap().timeout, ms(200), "never above the interval");
+    assert_eq!(config.services[2].check[0].timeout, ms(200), "never above the interval");
     assert_eq!(config.host("A").unwrap().name, "a");
     assert_eq!(config.host("c"), None);
 }
@@ -509,7 +509,7 @@ fn ports_are_unique_per_vip() {
 fn parses_every_check_type() {
     let read = |text: &str| {
         let read = services(&format!("- name: s\n  ports: [1]\n  check: {text}\n"));
-        read.into_iter().next().unwrap().check.unwrap().kind
+        read.into_iter().next().unwrap().check.remove(0).kind
     };
     let tls = |name: Option<&str>| TlsOptions { name: name.map(Into::into), ..TlsOptions::default() };
     assert_eq!(read("{ type: tls }"), CheckKind::Tls { tls: tls(None) });
@@ -579,7 +579,7 @@ fn parses_every_check_type() {
         }
     );
     let default = services("- { name: default, check: { type: exec, command: [/bin/true], user: 65534 } }\n");
-    assert_eq!(default[0].check.as_ref().unwrap().port, None, "a command needs no port");
+    assert_eq!(default[0].check[0].port, None, "a command needs no port");
 }
 
 #[test]

@@ -115,6 +115,10 @@ fn documented_defaults_match_the_code() {
                 "hosts: [{{ name: a, gossip: \"192.0.2.91:7946\", interface: eth0, {line} }}]\n"
             )),
             "## `services`" => with(&format!("services: [{{ name: web, ports: [80], {line} }}]\n")),
+            "### `check`" if key == "start_period" => with(&format!(
+                "services: [{{ name: web, ports: [80], mode: single, check: {{ {} }} }}]\n",
+                own("type: tcp, active_only: true", line)
+            )),
             "### `check`" => {
                 let kind = match key {
                     "path" | "feedback" => "type: http",

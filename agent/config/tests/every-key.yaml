@@ -51,7 +51,7 @@ services:
     check: { type: tcp, role: true }
     track_interfaces: [eth1]
     role_hooks:
-      - { when: [standby, fault, stopped], command: [/usr/local/sbin/demote], user: postgres, timeout: 30s }
+      - { when: [standby, fault, stopped], command: [/usr/local/sbin/demote], user: postgres, timeout: 30s, repeat: false }
   - name: web
     ports: [443, 8000-8010]
     protocols: [tcp, esp]
@@ -81,6 +81,10 @@ services:
       timeout: 500ms
       fall: 3
       rise: 2
+  - name: jobs
+    ports: [9000]
+    mode: single
+    check: [{ type: tcp, active_only: true, start_period: 1m }, { type: smtp }]
   - { name: dns, ports: [53], check: { type: dns, query: example.org, record: A, rcode: NOERROR, answer: 192.0.2.1 } }
   - { name: ntp, ports: [123], follows: default, check: { type: udp, send: 0aff, reply: any } }
   - { name: default, check: { type: exec, command: [/usr/bin/pgrep, nginx], user: nobody } }

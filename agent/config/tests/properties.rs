@@ -157,6 +157,8 @@ fn check(of_servers: bool) -> BoxedStrategy<Check> {
     )
         .prop_map(move |(kind, port, interval, timeout, fall, rise, feedback)| Check {
             role: false,
+            active_only: false,
+            start_period: Duration::from_secs(30),
             feedback: feedback
                 && of_servers
                 && matches!(kind, CheckKind::Http { .. } | CheckKind::Exec { .. }),
@@ -313,7 +315,7 @@ fn services(vips: Vec<IpAddr>) -> BoxedStrategy<Vec<Service>> {
         let vips = vips.clone();
         move |picked| some_of(&vips, &picked)
     });
-    let one = (protocols, words, own_vips, option::of(check(false)), option::of(backends(vips)));
+    let one = (protocols, words, own_vips, vec(check(false), 0..3), option::of(backends(vips)));
     let names = btree_map("[a-z0-9-]{1,32}", one, 0..5);
     (names, btree_set(1..=u16::MAX, 20), any::<bool>())
         .prop_map(|(names, ports, with_default)| {
@@ -349,7 +351,7 @@ fn services(vips: Vec<IpAddr>) -> BoxedStrategy<Vec<Service>> {
                             track,
                             vips,
                             all_failed,
-                            check,
+                            check: check.into_iter().take(if backends.is_some() { 1 } else { 3 }).collect(),
                             backends,
                         }
                     },

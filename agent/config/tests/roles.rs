@@ -26,8 +26,8 @@ fn role_check_implies_silence_when_it_fails_everywhere() {
 #[test]
 fn new_keys_survive_printing() {
     let config = database(
-        "check: { type: tcp, role: true }, track_interfaces: [eth2, eth1],
-         role_hooks: [{ when: [fault, standby], command: [/bin/x, a b], user: '5', timeout: 2s }]",
+        "check: [{ type: tcp, role: true }, { type: smtp, active_only: true, start_period: 0s }], track_interfaces: [eth2, eth1],
+         role_hooks: [{ when: [fault, standby], command: [/bin/x, a b], user: '5', timeout: 2s, repeat: false }]",
     );
     assert_eq!(parse("", &config.to_yaml()).unwrap(), config);
 }
@@ -52,4 +52,16 @@ fn warns_if_a_standby_hook_misses_a_role() {
     };
     assert!(hook("standby").contains("changes to `fault`"));
     assert_eq!([hook("standby, fault, stopped"), hook("active")], ["", ""]);
+}
+
+#[test]
+fn list_of_one_check_is_printed_like_a_single_check() {
+    assert_eq!(database("check: [{ type: tcp }]").to_yaml(), database("check: { type: tcp }").to_yaml());
+}
+
+#[test]
+fn server_that_a_hook_starts_needs_a_check_for_the_active_host() {
+    let hook = "role_hooks: [{ when: [active], command: [/bin/x] }]";
+    assert!(notes(hook).contains("active_only: true") && !notes(hook).contains("add a `check` to each"));
+    assert_eq!(notes(&format!("{hook}, check: {{ type: exec, command: [/bin/x], active_only: true }}")), "");
 }

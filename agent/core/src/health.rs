@@ -139,6 +139,17 @@ impl Health {
         }
     }
 
+    /// Makes the service healthy without a check result. Earlier failures still count towards the next hold-down time.
+    pub fn assume_healthy(&mut self, now: Time) {
+        *self = Health { strikes: self.strikes, ..Health::with_state(self.rules, true, now) };
+    }
+
+    /// Starts the hold-down afresh, and applies one even if the service has not been flapping.
+    pub fn restart_hold_down(&mut self, now: Time) {
+        self.strikes = self.strikes.max(1);
+        self.held_until = Some(now + self.hold_down_time());
+    }
+
     /// Returns whether enough consecutive checks have failed to make the service unhealthy.
     #[must_use]
     pub fn is_failing(&self) -> bool {

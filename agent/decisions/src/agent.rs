@@ -25,6 +25,7 @@ use crate::message::{Message, VERSION};
 use crate::operator::OperatorOverrides;
 use crate::reachability::Reachability;
 use crate::refusal::CommandResult;
+use crate::roles::{SplitBrains, holds};
 
 /// Minimum interval between two [`Output::Ignored`] outputs.
 const IGNORED_REPORT_INTERVAL: Duration = Duration::from_secs(60);
@@ -77,6 +78,8 @@ pub struct Agent {
     pub reachability: Reachability,
     /// The faults that hosts report to each other.
     pub faults: Faults,
+    /// The services that this host and another were found to be serving at the same time.
+    pub(crate) split_brains: SplitBrains,
     /// When this agent started.
     pub started: Time,
     /// When the hosts last agreed on a view.
@@ -120,6 +123,7 @@ impl Agent {
             configs,
             healths: HealthTracker::default(),
             faults: Faults::default(),
+            split_brains: SplitBrains::default(),
             started: now,
             last_agreed: now,
             lease_until: None,
@@ -203,9 +207,9 @@ impl Agent {
         self.node.handle(now, input);
     }
 
-    /// Records the result of a service's health check that finished at `at`.
-    pub fn record_check(&mut self, now: Time, at: Time, service: String, result: Result<(), String>) {
-        if let Some(input) = self.healths.record_check_result(at, service, result) {
+    /// Records the result of a health check that finished at `at`. `check` is the service and the check's index.
+    pub fn record_check(&mut self, now: Time, at: Time, check: (&str, usize), result: Result<(), String>) {
+        if let Some(input) = self.healths.record_check_result(at, check, result) {
             self.handle(now, input);
         }
     }
@@ -262,7 +266,10 @@ impl Agent {
                 continue;
             }
             match message {
-                Message::Report(report) => reports.push(report),
+                Message::Report(report) => {
+                    self.split_brains.observe(&self.node, &report.report);
+                    reports.push(report);
+                }
                 other => self.handle(now, other.into_input()),
             }
         }
@@ -360,6 +367,9 @@ impl Agent {
             self.publish_generation(now);
             self.outputs.push_back(Output::SavedStateChanged);
         }
+        let mut claims = None;
+        let is_active = |service: &str| holds(claims.get_or_insert_with(|| self.node.own_claims()), service);
+        self.healths.follow_roles(now, is_active).into_iter().for_each(|input| self.handle(now, input));
         self.healths.end_damping(now, &self.node).into_iter().for_each(|input| self.handle(now, input));
         let returns = self.healths.update_preempt_delays(now, &self.node, self.configs.active());
         returns.into_iter().for_each(|input| self.handle(now, input));

@@ -5,20 +5,25 @@
 //! fails. A director must also be able to forward traffic in order to be healthy, and every host needs the links
 //! that a service tracks.
 
+mod check;
 mod links;
 mod preempt_delay;
 #[cfg(test)]
 mod role_tests;
+#[cfg(test)]
+mod several_checks_tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use onemac_config::{Check, CheckKind, ClusterConfig, Service};
-use onemac_core::health::{Change, Health, Rules};
+use onemac_core::health::Change;
 use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
 
+use self::check::{CheckState, Update};
 use self::links::TrackedLinks;
 use self::preempt_delay::PreemptDelays;
+use crate::unhealthy::Unhealthy;
 
 /// Reason reported for a service or real server that is unhealthy because its check has not produced a result yet.
 pub const NOT_YET_CHECKED: &str = "its check has no result yet";
@@ -37,27 +42,15 @@ pub const ROLE_STANDBY: &str = "standby: ";
 /// the case for an `exec` check that is configured in addition to their check. It then determines the director's
 /// health.
 pub fn check_applies_to_host(service: &Service) -> bool {
-    let is_command = service.check.as_ref().is_some_and(|check| matches!(check.kind, CheckKind::Exec { .. }));
+    let is_command = service.check.iter().any(|check| matches!(check.kind, CheckKind::Exec { .. }));
     service.backends.as_ref().is_none_or(|backends| backends.check.is_some() && is_command)
-}
-
-/// State of a service that has a health check.
-struct CheckedService {
-    health: Health,
-    /// Last error of the health check.
-    why: String,
-    /// Whether the reason last reported to the core is the hold-down rather than the last error.
-    held_down: bool,
-    /// Whether the core may still have an error from a previous check or a previous agent.
-    outdated: bool,
-    /// Whether the check is a role check.
-    is_role: bool,
 }
 
 /// Health of this host's services.
 #[derive(Default)]
 pub struct HealthTracker {
-    checked: BTreeMap<String, CheckedService>,
+    /// The checks of each service that has any, in the order of the config.
+    checked: BTreeMap<String, Vec<CheckState>>,
     /// Services with real servers, each mapped to the reason why this host cannot forward it, if any.
     forwarded: BTreeMap<String, Option<String>>,
     /// Services that are subject to a delay before this host takes them back.
@@ -66,17 +59,17 @@ pub struct HealthTracker {
 }
 
 impl HealthTracker {
-    /// Updates the set of services with real servers and returns the resulting inputs for the core. `ill` has the same
+    /// Updates the set of services with real servers and returns the resulting inputs for the core. `unhealthy` has the same
     /// meaning as in [`Self::sync_checks`].
     pub(crate) fn sync_forwarded_services(
         &mut self,
         config: &ClusterConfig,
-        ill: Option<&BTreeSet<String>>,
+        unhealthy: Option<&BTreeSet<String>>,
     ) -> Vec<Input> {
         let (mut before, mut inputs) = (std::mem::take(&mut self.forwarded), Vec::new());
         for name in config.services.iter().filter(|s| s.backends.is_some()).map(|s| &s.name) {
             let why = before.remove(name).unwrap_or_else(|| {
-                let is_untried = ill.is_none_or(|ill| ill.contains(name));
+                let is_untried = unhealthy.is_none_or(|unhealthy| unhealthy.contains(name));
                 inputs.extend(is_untried.then(|| unhealthy_input(name, NOT_YET_CHECKED)));
                 is_untried.then(|| NOT_YET_CHECKED.into())
             });
@@ -88,55 +81,55 @@ impl HealthTracker {
 
     /// Records whether this host can forward a service and, if not, why. Returns an input for the core if that has
     /// changed.
-    pub(crate) fn set_forwarding_error(&mut self, service: String, ill: Option<String>) -> Option<Input> {
+    pub(crate) fn set_forwarding_error(&mut self, service: String, error: Option<String>) -> Option<Input> {
         // The result may refer to a previous configuration.
-        let before = std::mem::replace(self.forwarded.get_mut(&service)?, ill.clone());
-        (before != ill).then_some(Input::Health { service, health_failure: ill })
+        let before = std::mem::replace(self.forwarded.get_mut(&service)?, error.clone());
+        (before != error).then_some(Input::Health { service, health_failure: error })
     }
 
     /// Updates the tracked health checks to match the configuration and returns the resulting inputs for the core.
     ///
-    /// `ill` lists the services that were unhealthy in the agent that this one resumes from. It is `None` on a fresh
+    /// `unhealthy` lists the services that were unhealthy in the agent that this one resumes from. It is `None` on a fresh
     /// start.
     pub(crate) fn sync_checks(
         &mut self,
         now: Time,
         config: &ClusterConfig,
-        ill: Option<&BTreeSet<String>>,
+        unhealthy: Option<&BTreeSet<String>>,
     ) -> Vec<Input> {
         let services = config.services.iter().filter(|service| check_applies_to_host(service));
         let delays =
             services.clone().filter_map(|service| Some((service.name.clone(), service.preempt_delay?)));
         // A service that was still waiting when the previous agent exited was recorded as unhealthy.
-        let begins = |service: &String| ill.is_none_or(|ill| ill.contains(service));
+        let begins = |service: &String| unhealthy.is_none_or(|unhealthy| unhealthy.contains(service));
         let (begin, ended) = self.returning.sync_services(delays, begins, now);
         let mut before = std::mem::take(&mut self.checked);
         let mut inputs = Vec::new();
         for service in services {
-            let Some(check) = &service.check else { continue };
-            let rules = rules(check);
-            let (health, why, held_down) = match (before.remove(&service.name), ill) {
-                (Some(checked), _) => {
-                    (checked.health.resume_with(rules, now), checked.why, checked.held_down)
-                }
-                (None, Some(ill)) => {
-                    // No check has found the service healthy yet, so its first failure does not indicate flapping.
-                    let known = Health::with_state(rules, !ill.contains(&service.name), Time::default());
-                    (known.resume_with(rules, now), NOT_YET_CHECKED.into(), false)
-                }
-                (None, None) => {
-                    inputs.push(unhealthy_input(&service.name, NOT_YET_CHECKED));
-                    (Health::new(rules, now), NOT_YET_CHECKED.into(), false)
-                }
+            let name = &service.name;
+            if service.check.is_empty() {
+                continue;
+            }
+            let known = before.remove(name);
+            let was_healthy = match &known {
+                Some(checks) => Some(failure(checks).is_none()),
+                None => unhealthy.map(|unhealthy| !unhealthy.contains(name)),
             };
-            let outdated = !health.is_healthy();
-            let checked = CheckedService { health, why, held_down, outdated, is_role: check.role };
-            self.checked.insert(service.name.clone(), checked);
+            let checks = match known {
+                Some(known) => reconfigure(known, &service.check, unhealthy.map(|_| true), now),
+                None => service.check.iter().map(|check| CheckState::new(check, was_healthy, now)).collect(),
+            };
+            match (was_healthy, failure(&checks)) {
+                (None | Some(true), Some(reason)) => inputs.push(unhealthy_input(name, reason)),
+                (Some(false), None) => inputs.push(healthy_input(name.clone())),
+                _ => {}
+            }
+            self.checked.insert(name.clone(), checks);
         }
         inputs.extend(before.into_keys().map(healthy_input));
-        // Services with a check are already considered unhealthy until the check produces a result.
-        let unchecked = begin.iter().filter(|service| !self.checked.contains_key(*service));
-        inputs.extend(unchecked.map(|service| unhealthy_input(service, AWAITING_PREEMPT_DELAY)));
+        // A service whose check has no result yet is already considered unhealthy.
+        let waiting = begin.iter().filter(|service| could_serve(&self.checked, service));
+        inputs.extend(waiting.map(|service| unhealthy_input(service, AWAITING_PREEMPT_DELAY)));
         inputs.extend(
             ended.into_iter().filter(|service| could_serve(&self.checked, service)).map(healthy_input),
         );
@@ -144,52 +137,60 @@ impl HealthTracker {
         inputs
     }
 
-    /// Records the result of a check that finished at `at`. Returns an input for the core if it needs to be updated.
+    /// Records the result of a service's check with this index, which finished at `at`. Returns an input for the core if
+    /// it needs to be updated.
     pub(crate) fn record_check_result(
         &mut self,
         at: Time,
-        service: String,
+        (service, index): (&str, usize),
         result: Result<(), String>,
     ) -> Option<Input> {
-        let checked = self.checked.get_mut(&service)?;
-        let change = checked.health.record_check(at, result.is_ok());
-        if let Err(why) = result {
-            checked.why = if checked.is_role { format!("{ROLE_STANDBY}{why}") } else { why };
-        }
-        if change.is_some() {
-            (checked.held_down, checked.outdated) = (false, false);
-            return input_for_change(&service, change, &checked.why, &mut self.returning, at);
-        }
-        // Update the reason, or the other hosts would keep showing the old error or claim that the service responds.
-        let held_out = checked.health.is_held_down(at);
-        let fails = !checked.health.is_healthy() && checked.health.is_failing();
-        let turns = if checked.held_down { fails } else { held_out || (fails && checked.outdated) };
-        turns.then(|| {
-            (checked.held_down, checked.outdated) = (held_out, false);
-            unhealthy_input(&service, if held_out { HELD_DOWN } else { &checked.why })
-        })
+        let checks = self.checked.get_mut(service)?;
+        let result = match checks.len() {
+            1 => result,
+            _ => result.map_err(|error| format!("check {}: {error}", index + 1)),
+        };
+        let update = checks.get_mut(index)?.record(at, result)?;
+        Some(input_for_update(service, checks, update, &mut self.returning, at))
+    }
+
+    /// Whether a service's check with this index has to be run. One with `active_only` runs only on the active host.
+    pub fn is_scheduled(&self, service: &str, index: usize) -> bool {
+        self.checked.get(service).and_then(|checks| checks.get(index)).is_some_and(CheckState::is_scheduled)
     }
 
     /// Returns the time at which [`Self::tick`] is due.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
-        let checks = self.checked.values().filter_map(|checked| checked.health.next_deadline());
+        let checks = self.checked.values().flatten().filter_map(CheckState::next_deadline);
         checks.chain(self.returning.next_deadline()).min()
     }
 
-    /// Handles overdue check results and returns the resulting inputs for the core.
+    /// Handles overdue check results and hold-downs that have ended, and returns the resulting inputs for the core.
     pub(crate) fn tick(&mut self, now: Time) -> Vec<Input> {
-        let returning = &mut self.returning;
-        let tick = |(service, checked): (&String, &mut CheckedService)| {
-            let due = checked.health.next_deadline().is_some_and(|due| due <= now);
-            let silent = due && checked.health.is_healthy();
-            if silent {
-                checked.why = "the health check has stopped reporting results".into();
+        self.update_checks(now, |_, check| check.tick(now))
+    }
+
+    /// Starts and stops the checks with `active_only` as this host's roles change. Returns inputs for the core.
+    pub(crate) fn follow_roles(&mut self, now: Time, mut is_active: impl FnMut(&str) -> bool) -> Vec<Input> {
+        self.update_checks(now, |service, state| {
+            let is_active = state.check.active_only && is_active(service);
+            state.set_active(now, is_active)
+        })
+    }
+
+    fn update_checks(
+        &mut self,
+        now: Time,
+        mut step: impl FnMut(&str, &mut CheckState) -> Option<Update>,
+    ) -> Vec<Input> {
+        let mut inputs = Vec::new();
+        for (service, checks) in &mut self.checked {
+            for index in 0..checks.len() {
+                let Some(update) = step(service, &mut checks[index]) else { continue };
+                inputs.push(input_for_update(service, checks, update, &mut self.returning, now));
             }
-            let change = checked.health.tick(now);
-            checked.held_down &= change.is_none();
-            input_for_change(service, change, &checked.why, returning, now)
-        };
-        self.checked.iter_mut().filter_map(tick).collect()
+        }
+        inputs
     }
 
     /// Runs the `preempt_delay` timers and returns the resulting inputs for the core.
@@ -241,14 +242,10 @@ impl HealthTracker {
 
     /// Ends the flap damping of services that pass their check again and that no peer can serve. Returns inputs for the core.
     pub(crate) fn end_damping(&mut self, now: Time, node: &Node) -> Vec<Input> {
-        let is_needed = |(service, checked): &(&String, &mut CheckedService)| {
-            checked.health.is_held_down(now) && !node.peer_can_serve(service)
-        };
-        let needed = self.checked.iter_mut().filter(is_needed);
-        match needed.map(|(_, checked)| checked.health.end_hold_down(now)).count() {
-            0 => Vec::new(),
-            _ => self.tick(now),
-        }
+        self.update_checks(now, |service, check| {
+            let is_needed = check.is_held_down(now) && !node.peer_can_serve(service);
+            if is_needed { check.end_hold_down(now) } else { None }
+        })
     }
 
     /// Returns the reason why a service is considered unhealthy on this host.
@@ -256,9 +253,8 @@ impl HealthTracker {
         if let Some(why) = self.link_failure(service) {
             return Some(why);
         }
-        match self.checked.get(service).filter(|checked| !checked.health.is_healthy()) {
-            Some(checked) if checked.held_down => Some(HELD_DOWN.into()),
-            Some(checked) => Some(checked.why.clone()),
+        match self.checked.get(service).and_then(|checks| failure(checks)) {
+            Some(reason) => Some(reason.into()),
             None if self.returning.delayed_until(service).is_some() => Some(AWAITING_PREEMPT_DELAY.into()),
             None => self.forwarded.get(service)?.clone(),
         }
@@ -266,13 +262,37 @@ impl HealthTracker {
 
     /// Returns the earliest time at which a flapping or recently recovered service can be considered healthy.
     pub fn held_down_until(&self, service: &str) -> Option<Time> {
-        let ill = self.checked.get(service).filter(|checked| !checked.health.is_healthy());
-        ill.map_or(self.returning.delayed_until(service), |checked| checked.health.held_down_until())
+        if could_serve(&self.checked, service) {
+            return self.returning.delayed_until(service);
+        }
+        self.checked.get(service)?.iter().filter_map(|check| check.health.held_down_until()).max()
     }
 }
 
-fn rules(check: &Check) -> Rules {
-    Rules { interval: check.interval, fall: check.fall, rise: check.rise }
+/// Carries the state of a service's checks over to a new configuration. An unchanged check keeps its state wherever it is
+/// in the list, and the changed ones inherit the remaining states in order.
+fn reconfigure(
+    mut known: Vec<CheckState>,
+    checks: &[Check],
+    new_is_healthy: Option<bool>,
+    now: Time,
+) -> Vec<CheckState> {
+    let mut take = |matches: &dyn Fn(&Check) -> bool| {
+        known.iter().position(|state| matches(&state.check)).map(|index| known.remove(index))
+    };
+    let unchanged: Vec<Option<CheckState>> = checks.iter().map(|check| take(&|old| old == check)).collect();
+    let state = |(check, state): (&Check, Option<CheckState>)| match state
+        .or_else(|| take(&|old| old.active_only == check.active_only))
+    {
+        Some(state) => state.reconfigure(check, now),
+        None => CheckState::new(check, new_is_healthy, now),
+    };
+    checks.iter().zip(unchanged).map(state).collect()
+}
+
+/// Returns why these checks keep their service unhealthy. A fault takes precedence over the reasons of a healthy cluster.
+fn failure(checks: &[CheckState]) -> Option<&str> {
+    checks.iter().filter_map(CheckState::failure).min_by_key(|reason| !Unhealthy::decode(reason).is_fault())
 }
 
 fn unhealthy_input(service: &str, why: &str) -> Input {
@@ -283,74 +303,65 @@ fn healthy_input(service: String) -> Input {
     Input::Health { service, health_failure: None }
 }
 
-/// Returns whether the service passes its health check or has none.
-fn could_serve(checked: &BTreeMap<String, CheckedService>, service: &str) -> bool {
-    checked.get(service).is_none_or(|checked| checked.health.is_healthy())
+/// Returns whether the service passes all of its health checks, if it has any.
+fn could_serve(checked: &BTreeMap<String, Vec<CheckState>>, service: &str) -> bool {
+    checked.get(service).is_none_or(|checks| failure(checks).is_none())
 }
 
-fn input_for_change(
+fn input_for_update(
     service: &str,
-    change: Option<Change>,
-    why: &str,
+    checks: &[CheckState],
+    update: Update,
     returning: &mut PreemptDelays,
     now: Time,
-) -> Option<Input> {
-    change.map(|change| match change {
-        Change::BecameHealthy if returning.record_healthy(service, now) => {
-            unhealthy_input(service, AWAITING_PREEMPT_DELAY)
-        }
-        Change::BecameHealthy => healthy_input(service.into()),
-        Change::BecameUnhealthy => {
-            returning.record_unhealthy(service);
-            unhealthy_input(service, why)
-        }
-    })
+) -> Input {
+    if update == Update::State(Change::BecameUnhealthy) {
+        returning.record_unhealthy(service);
+    }
+    match failure(checks) {
+        Some(reason) => unhealthy_input(service, reason),
+        None if returning.record_healthy(service, now) => unhealthy_input(service, AWAITING_PREEMPT_DELAY),
+        None => healthy_input(service.into()),
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     /// A flapping service produces one input for the core per state change, and is finally reported as healthy. One
     /// check result arrives per second.
     #[test]
     fn flapping_service_is_reported_once_per_state_change() {
-        let rules = Rules { interval: Duration::from_secs(1), fall: 2, rise: 2 };
-        let health = Health::new(rules, Time::default());
-        let checked = CheckedService {
-            health,
-            why: NOT_YET_CHECKED.into(),
-            held_down: false,
-            outdated: false,
-            is_role: false,
-        };
-        let checked = [("dns".to_owned(), checked)].into();
+        let check = Check { fall: 2, ..Check::new(CheckKind::Tcp) };
+        let checked = [("dns".to_owned(), vec![CheckState::new(&check, None, Time::default())])].into();
         let mut healths = HealthTracker { checked, ..HealthTracker::default() };
         let mut second = 0;
-        let mut tell = |results: &str| -> Vec<String> {
+        let mut record = |results: &str| -> Vec<String> {
             let results =
                 results.bytes().map(|result| if result == b'+' { Ok(()) } else { Err("refused".into()) });
-            let told = results.filter_map(|result| {
+            let inputs = results.filter_map(|result| {
                 second += 1;
                 let at = Time::from_millis(second * 1000);
-                healths.record_check_result(at, "dns".into(), result)
+                healths.record_check_result(at, ("dns", 0), result)
             });
-            told.map(|input| match input {
-                Input::Health { health_failure, .. } => health_failure.unwrap_or_else(|| "well".into()),
-                other => panic!("{other:?}"),
-            })
-            .collect()
+            inputs
+                .map(|input| match input {
+                    Input::Health { health_failure, .. } => {
+                        health_failure.unwrap_or_else(|| "healthy".into())
+                    }
+                    other => panic!("{other:?}"),
+                })
+                .collect()
         };
-        assert_eq!(tell("+--"), ["well", "refused"]);
+        assert_eq!(record("+--"), ["healthy", "refused"]);
         // The first hold-down lasts four seconds, and the second one eight.
-        assert_eq!(tell("++-+"), [HELD_DOWN]);
-        assert_eq!(tell("+"), ["well"]);
-        assert_eq!(tell("--"), ["refused"]);
-        assert_eq!(tell("++--++"), [HELD_DOWN, "refused", HELD_DOWN]);
-        assert_eq!(tell("++"), ["well"]);
-        assert_eq!(tell("-+-+++"), [""; 0]);
+        assert_eq!(record("++-+"), [HELD_DOWN]);
+        assert_eq!(record("+"), ["healthy"]);
+        assert_eq!(record("--"), ["refused"]);
+        assert_eq!(record("++--++"), [HELD_DOWN, "refused", HELD_DOWN]);
+        assert_eq!(record("++"), ["healthy"]);
+        assert_eq!(record("-+-+++"), [""; 0]);
     }
 
     #[test]
@@ -360,7 +371,7 @@ mod tests {
             services: [{ name: web, ports: [80], check: { type: tcp, fall: 2 } }] }";
         let (config, now) = (onemac_config::parse("", text).unwrap(), Time::default());
         let fail = |healths: &mut HealthTracker, why: &str| -> Vec<Input> {
-            (0..4).filter_map(|_| healths.record_check_result(now, "web".into(), Err(why.into()))).collect()
+            (0..4).filter_map(|_| healths.record_check_result(now, ("web", 0), Err(why.into()))).collect()
         };
         let mut healths = HealthTracker::default();
         healths.sync_checks(now, &config, None);

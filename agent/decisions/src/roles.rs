@@ -5,12 +5,13 @@
 use std::collections::BTreeMap;
 
 use onemac_config::{ClusterConfig, Mode, Role, RoleHook, Service};
-use onemac_core::report::HostState;
+use onemac_core::node::Node;
+use onemac_core::report::{Claims, HostState, Report};
 
 use crate::agent::Agent;
 use crate::unhealthy::Unhealthy;
 
-/// This host has taken on a role, or a reload has added hooks for its current role.
+/// This host has taken on a role, a reload has added hooks for its current role, or a split brain has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transition {
     /// The name of the service.
@@ -19,8 +20,32 @@ pub struct Transition {
     pub role: Role,
     /// Whether this is the initial role, or the host has started or stopped being active.
     pub is_event: bool,
+    /// Whether this host stays active after another host was active too.
+    pub ends_split_brain: bool,
     /// The hooks to run, in order.
     pub hooks: Vec<RoleHook>,
+}
+
+/// Counts, for each service, how often a peer that was considered down turned out to be serving it alongside this host.
+#[derive(Debug, Default)]
+pub(crate) struct SplitBrains(BTreeMap<String, u64>);
+
+impl SplitBrains {
+    /// Examines a report before the core does, because the peer's next report may already lack its claims.
+    pub(crate) fn observe(&mut self, node: &Node, report: &Report) {
+        if node.is_peer_alive(&report.host) {
+            return;
+        }
+        let own = node.own_claims();
+        for service in own.keys().filter(|service| holds(&own, service) && holds(&report.claims, service)) {
+            *self.0.entry(service.clone()).or_default() += 1;
+        }
+    }
+}
+
+/// Whether a host with these claims serves the service.
+pub(crate) fn holds(claims: &Claims, service: &str) -> bool {
+    claims.get(service).is_some_and(|slices| !slices.is_empty())
 }
 
 /// The current roles of this host.
@@ -30,6 +55,8 @@ pub struct Roles {
     current: BTreeMap<String, (Role, Vec<RoleHook>)>,
     /// Roles whose hooks the previous agent has already run.
     inherited: BTreeMap<String, Role>,
+    /// The counts from [`SplitBrains`] that have been dealt with.
+    split_brains: BTreeMap<String, u64>,
 }
 
 impl Roles {
@@ -46,9 +73,9 @@ impl Roles {
     /// Updates the roles from the agent's state. `is_link_up` is the state of the service interface.
     pub fn update(&mut self, agent: &Agent, is_link_up: bool) -> Vec<Transition> {
         let mut claims = None;
-        self.assign(agent.configs.active(), |service, before| {
+        let mut transitions = self.assign(agent.configs.active(), |service, before| {
             let claims = claims.get_or_insert_with(|| agent.own_claims());
-            if claims.get(&service.name).is_some_and(|slices| !slices.is_empty()) {
+            if holds(claims, &service.name) {
                 return Role::Active;
             }
             if matches!(agent.state(), HostState::Leaving | HostState::Left) {
@@ -61,7 +88,31 @@ impl Roles {
                 reason => reason.is_some_and(Unhealthy::is_fault),
             };
             if is_faulty || !is_link_up || agent.has_delivery_failure() { Role::Fault } else { Role::Standby }
-        })
+        });
+        transitions.extend(self.finish_split_brains(agent));
+        transitions
+    }
+
+    /// Runs the `active` hooks again once the other active host has stepped down, because its hooks may have undone ours.
+    fn finish_split_brains(&mut self, agent: &Agent) -> Vec<Transition> {
+        let mut transitions = Vec::new();
+        for (service, count) in &agent.split_brains.0 {
+            if self.split_brains.get(service) == Some(count) {
+                continue;
+            }
+            if let Some((Role::Active, hooks)) = self.current.get(service) {
+                let peers =
+                    agent.configs.active().hosts.iter().filter(|host| host.name != agent.configs.me.name);
+                let mut reports = peers.filter_map(|host| agent.live_report(&host.name));
+                if !agent.agreed() || reports.any(|report| holds(&report.claims, service)) {
+                    continue;
+                }
+                let again = transition(service, (None, Role::Active), false, hooks, &[]);
+                transitions.push(Transition { ends_split_brain: true, ..again });
+            }
+            self.split_brains.insert(service.clone(), *count);
+        }
+        transitions
     }
 
     /// Gives up all roles, because the agent is about to exit.
@@ -81,7 +132,13 @@ impl Roles {
             Some(service) => service.mode == Mode::Single,
             None => {
                 if *role != Role::Stopped {
-                    transitions.push(transition(name, Role::Stopped, *role == Role::Active, hooks, &[]));
+                    transitions.push(transition(
+                        name,
+                        (Some(*role), Role::Stopped),
+                        *role == Role::Active,
+                        hooks,
+                        &[],
+                    ));
                 }
                 false
             }
@@ -96,17 +153,17 @@ impl Roles {
             }
             let is_event = known.is_none_or(|(old, _)| (*old == Role::Active) != (role == Role::Active));
             let done = if before == Some(role) { &known.map_or(hooks, |(_, old)| old)[..] } else { &[] };
-            transitions.push(transition(name, role, is_event, hooks, done));
+            transitions.push(transition(name, (before, role), is_event, hooks, done));
             self.current.insert(name.clone(), (role, hooks.clone()));
         }
         transitions
     }
 }
 
-/// Builds a transition with the hooks for `role`, except for those that have already run as part of `done`.
+/// Builds a transition from the role `before` with the hooks for `role`, except for those that have already run as part of `done`.
 fn transition(
     service: &str,
-    role: Role,
+    (before, role): (Option<Role>, Role),
     is_event: bool,
     hooks: &[RoleHook],
     done: &[RoleHook],
@@ -115,8 +172,12 @@ fn transition(
         done.iter()
             .any(|old| old.when.contains(&role) && (&old.command, &old.user) == (&hook.command, &hook.user))
     };
-    let hooks = hooks.iter().filter(|hook| hook.when.contains(&role) && !has_run(hook)).cloned().collect();
-    Transition { service: service.into(), role, is_event, hooks }
+    let is_repeat =
+        |hook: &RoleHook| before.is_some_and(|before| before != role && hook.when.contains(&before));
+    let is_due =
+        |hook: &&RoleHook| hook.when.contains(&role) && !has_run(hook) && (hook.repeat || !is_repeat(hook));
+    let hooks = hooks.iter().filter(is_due).cloned().collect();
+    Transition { service: service.into(), role, is_event, ends_split_brain: false, hooks }
 }
 
 #[cfg(test)]
@@ -161,6 +222,17 @@ mod tests {
             assert_eq!(assign(&mut roles, &config, role), expected);
         }
         assert_eq!(roles.stop(&config), []);
+    }
+
+    #[test]
+    fn hook_without_repeat_ignores_changes_among_its_roles() {
+        let (mut roles, config) =
+            (Roles::default(), with_hooks("{ when: [standby, fault], command: [/down], repeat: false }"));
+        let changes = [Role::Standby, Role::Fault, Role::Standby, Role::Active, Role::Fault];
+        assert_eq!(
+            changes.map(|role| assign(&mut roles, &config, role)),
+            ["standby /down", "", "", "active", "fault /down"]
+        );
     }
 
     #[test]

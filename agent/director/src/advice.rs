@@ -28,7 +28,7 @@ fn service_notes(config: &ClusterConfig, service: &Service) -> Vec<String> {
             ));
         }
     }
-    if service.check.is_some() && backends.check.is_some() && !check_applies_to_host(service) {
+    if !service.check.is_empty() && backends.check.is_some() && !check_applies_to_host(service) {
         notes.push(format!(
             "service {name}: `check` is ignored because `backends.check` is set; only a `check` of type `exec` can be \
              combined with it, to test the director itself"

@@ -82,7 +82,7 @@ pub fn health_check_for(service: &Service, server: (ServerAddress, Option<u16>))
     let backends = service.backends.as_ref()?;
     let defined = backends.servers.iter().find(|known| (known.address, known.port) == server);
     let own = defined.and_then(|server| server.check.as_ref());
-    own.or(backends.check.as_ref()).or(service.check.as_ref())
+    own.or(backends.check.as_ref()).or(service.check.first())
 }
 
 /// Formats a real server the way operators write it, including the port if it differs from the service's.

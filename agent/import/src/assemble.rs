@@ -88,13 +88,13 @@ pub(crate) struct VipGroup {
     /// Whether a preferred host takes the VIPs back when it recovers, and after what delay.
     pub(crate) preempt: bool,
     pub(crate) delay: Option<Duration>,
-    /// The health check that determines whether a host may hold the VIPs.
-    pub(crate) check: Option<Check>,
+    /// The health checks that a host must pass in order to hold the VIPs.
+    pub(crate) checks: Vec<Check>,
     /// The interfaces whose links a host needs in order to hold the VIPs.
     pub(crate) links: Vec<String>,
     /// The commands to run on role changes, each with its line.
     pub(crate) hooks: Vec<(usize, RoleHook)>,
-    /// Whether the VIPs are still served while no host passes that check and has those links.
+    /// Whether the VIPs are still served while no host passes those checks and has those links.
     pub(crate) all_failed: AllFailed,
     /// Notes about what had to be guessed for these rules. They only matter if a service uses the rules.
     pub(crate) unknown: Vec<Note>,
@@ -103,7 +103,7 @@ pub(crate) struct VipGroup {
 impl VipGroup {
     /// Whether a host can lose the VIPs while it is running.
     fn is_tracked(&self) -> bool {
-        self.check.is_some() || !self.links.is_empty()
+        !self.checks.is_empty() || !self.links.is_empty()
     }
 
     /// Whether the service uses one of these addresses. `vips` lists all VIPs of the cluster.
@@ -115,6 +115,9 @@ impl VipGroup {
 
 const ALL_DIRECTORS: &str = "`services`: every host is an active director. Ports of the VIP that have no virtual server are spread \
                              over the hosts too; to keep them on one host, add the service `{ name: default, mode: single }`";
+
+const CONNTRACK: &str = "`services`: `track: always` keeps NAT rules working for UDP, such as a container's published ports. On a busy \
+                         UDP server without such rules, remove it, so that queries do not fill the conntrack table";
 
 /// A service with its line number in the source file.
 type Built = (usize, Service);
@@ -209,8 +212,9 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
         placeholders.push(Note::general(
             "`services`: one host at a time serves each VIP, as with VRRP. For active-active, see the migration guide",
         ));
+        placeholders.push(Note::general(CONNTRACK));
     } else if let Some(rest) = rest {
-        held.push(VipGroup { check: None, links: Vec::new(), all_failed: AllFailed::Serve, ..rest });
+        held.push(VipGroup { checks: Vec::new(), links: Vec::new(), all_failed: AllFailed::Serve, ..rest });
     }
     general.cuts_sessions = general.router && held.iter().any(VipGroup::is_tracked);
     built.extend(active_standby::services(&held, &hosts, &mut taken, general.router, &mut lost));

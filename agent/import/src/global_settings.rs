@@ -1,8 +1,8 @@
-//! Global LVS settings: connection synchronisation and timeouts.
+//! Settings that apply to the whole cluster: timing, routing, and the synchronisation and timeouts of LVS.
 
 use std::time::Duration;
 
-use onemac_config::{ConnectionSync, Engine, IpvsTimeouts, Service};
+use onemac_config::{ConnectionSync, Engine, IpvsTimeouts, Service, Timing};
 
 use crate::notes::Note;
 
@@ -10,6 +10,9 @@ use crate::notes::Note;
 const ID: u8 = 1;
 /// The longest timeout that a config allows, in seconds.
 const TIMEOUT_MAX: u64 = 480 * 3600;
+
+/// The longest lease that a config allows.
+const LEASE_MAX: Duration = Duration::from_secs(60);
 
 /// Global settings, each with the line where it was found.
 #[derive(Default)]
@@ -22,9 +25,29 @@ pub(crate) struct GlobalSettings {
     pub(crate) router: bool,
     /// Whether forwarded sessions must leave a failed router at once. `cut_connections` does not apply to them.
     pub(crate) cuts_sessions: bool,
+    /// The longest pause of the master that VRRP rides out.
+    pause: Duration,
 }
 
 impl GlobalSettings {
+    /// Makes the lease long enough for the master to pause for this long without a failover.
+    pub(crate) fn tolerate_pause(&mut self, pause: Duration, line: usize, lost: &mut Vec<Note>) {
+        if pause > LEASE_MAX {
+            let what = format_args!(
+                "keepalived waits {} s for a silent master, but `timing.lease` is limited to {} s, so onemac fails over sooner",
+                pause.as_secs(),
+                LEASE_MAX.as_secs()
+            );
+            lost.push(Note::new(line, what));
+        }
+        self.pause = self.pause.max(pause);
+    }
+
+    /// Removes the settings for IPVS.
+    pub(crate) fn drop_ipvs_settings(&mut self) {
+        (self.sync, self.timeouts) = (None, None);
+    }
+
     /// Enables connection synchronisation on this interface. A director runs both a sending and a receiving daemon, so
     /// the file may have a line for each.
     pub(crate) fn enable_sync(
@@ -103,12 +126,31 @@ impl GlobalSettings {
         }
     }
 
+    fn timing_to_yaml(&self) -> String {
+        let (default, mut comments, mut keys) = (Timing::default(), String::new(), Vec::new());
+        // A pause may begin just before a heartbeat is due.
+        let heartbeat_ms = default.heartbeat.as_millis();
+        let lease_ms =
+            (self.pause.as_millis().next_multiple_of(heartbeat_ms) + heartbeat_ms).min(LEASE_MAX.as_millis());
+        if lease_ms > default.lease.as_millis() {
+            comments += &format!(
+                "# keepalived waits {:.1} s for a silent master, and this lease rides out the same pauses. To fail over in under a\n\
+                 # second, remove `lease`; a longer pause then moves the VIPs and runs the role hooks.\n",
+                self.pause.as_secs_f64()
+            );
+            keys.push(format!("lease: {lease_ms}ms"));
+        }
+        if self.cuts_sessions {
+            comments += "# `drain_timeout` moves forwarded sessions as soon as the check fails, as keepalived does.\n";
+            keys.push("drain_timeout: 0s".into());
+        }
+        if keys.is_empty() { String::new() } else { format!("{comments}timing: {{ {} }}\n", keys.join(", ")) }
+    }
+
     /// Formats the settings as lines of the config file.
     pub(crate) fn to_yaml(&self) -> String {
         let mut yaml = String::from(if self.router { "router: true\n" } else { "" });
-        if self.cuts_sessions {
-            yaml += "# Move forwarded sessions as soon as the check fails, as keepalived does.\ntiming: { drain_timeout: 0s }\n";
-        }
+        yaml += &self.timing_to_yaml();
         if let Some((_, ConnectionSync { interface, id })) = &self.sync {
             yaml += &format!("sync: {{ interface: \"{interface}\", id: {id} }}\n");
         }

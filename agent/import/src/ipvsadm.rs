@@ -15,6 +15,7 @@ use onemac_config::{Method, Protocol};
 
 use crate::assemble::{Source, assemble};
 use crate::global_settings::GlobalSettings;
+use crate::limits::{self, MAX_LINES};
 use crate::lvs::{
     RealServer, TUNNEL_CHECKSUM_NOTE, Target, VirtualService, flag, netmask, scheduler, tunnel,
 };
@@ -35,13 +36,15 @@ pub fn ipvsadm(text: &str) -> Result<Imported, ImportErrors> {
     if let Some(note) = check_input_format(text) {
         return Err(ImportErrors::one(note));
     }
+    let reason = || format!("the input has more than {MAX_LINES} lines");
+    limits::ensure(text.lines().count() <= MAX_LINES, MAX_LINES + 1, reason)?;
     let mut table = Table::default();
     let mut lines = text.lines().enumerate().map(|(index, line)| (index + 1, line));
     while let Some((number, line)) = lines.next() {
         let mut line = line.to_owned();
-        while let Some(begun) = line.strip_suffix('\\') {
-            let next = lines.next().map(|(_, next)| next).unwrap_or_default();
-            line = format!("{begun} {next}");
+        while line.ends_with('\\') {
+            line.pop();
+            line.extend([" ", lines.next().map(|(_, next)| next).unwrap_or_default()]);
         }
         match commands(&line) {
             Ok(all) => all.iter().for_each(|words| table.take(number, words)),

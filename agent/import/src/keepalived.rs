@@ -13,20 +13,24 @@ mod gateway;
 mod keywords;
 mod nodes;
 mod notify;
+mod process;
 mod real_servers;
+mod routes;
 mod syntax;
 mod tracking;
 mod virtual_server;
 mod vrrp;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt::Display;
 
 use onemac_config::ClientCertificate;
 
 use crate::Imported;
 use crate::assemble::{Source, assemble};
+use crate::limits::{self, MAX_INSTANCES, Usage};
 use crate::notes::{ImportErrors, Note};
+use crate::scripts::FindFile;
 use keywords::Handling;
 use nodes::Node;
 use syntax::Statement;
@@ -47,6 +51,8 @@ pub struct Options<'a> {
     pub interface: Option<&'a str>,
     /// Whether the VIPs are the clients' default gateway.
     pub router: Option<bool>,
+    /// Gives access to the scripts on this machine. Without it, they are not examined.
+    pub find_file: Option<FindFile>,
 }
 
 /// Imports a single `keepalived.conf`.
@@ -69,7 +75,7 @@ pub fn keepalived_cluster(files: &[ConfigFile<'_>], options: Options<'_>) -> Res
             "this is a template with unresolved variables. Import the rendered file from a node instead";
         return Err(ImportErrors::one(Note::new(line + 1, what)));
     }
-    let mut source = cluster::combine(nodes::read(files), options)?;
+    let mut source = cluster::combine(nodes::read(files, options.find_file)?, options)?;
     if source.services.is_empty() && source.vips.is_empty() {
         source.lost.push(Note::general(
             "the file contains no virtual_server or virtual_ipaddress that can be imported",
@@ -80,18 +86,33 @@ pub fn keepalived_cluster(files: &[ConfigFile<'_>], options: Options<'_>) -> Res
 }
 
 /// Reads a file as keepalived does on `host`. `offset` is added to its line numbers.
-fn read_node(text: &str, offset: usize, host: Option<&str>) -> Node {
+fn read_node(
+    (text, offset): (&str, usize),
+    host: Option<&str>,
+    find_file: Option<FindFile>,
+    usage: &mut Usage,
+) -> Result<Node, ImportErrors> {
     let mut lost = Vec::new();
-    let lines = expand::expand(text, offset, host, &mut lost);
-    let statements = syntax::parse(lines, &mut lost);
+    let lines = expand::expand(text, offset, host, &mut lost, usage)?;
+    let file = Statement { block: syntax::parse(lines, &mut lost)?, ..Statement::default() };
+    let statements = &file.block;
+    let excess = file.all("vrrp_instance").nth(MAX_INSTANCES).map(|instance| instance.line);
+    limits::ensure(excess.is_none(), excess.unwrap_or_default(), || {
+        format!("a node has more than {MAX_INSTANCES} VRRP instances")
+    })?;
+    // keepalived uses the first block with a given name.
     let named = |keyword: &'static str| {
-        let all = statements.iter().filter(move |statement| statement.keyword() == keyword);
+        let all = statements.iter().rev().filter(move |statement| statement.keyword() == keyword);
         all.filter_map(|statement| Some((statement.value()?, statement))).collect::<HashMap<_, _>>()
     };
     let mut reader = Reader {
         source: Source { program: "keepalived", lost, ..Source::default() },
         groups: named("virtual_server_group"),
         scripts: named("vrrp_script"),
+        processes: named("vrrp_track_process"),
+        find_file,
+        usage,
+        reviewed: HashSet::new(),
         sync_groups: statements.iter().filter(|statement| statement.keyword() == "vrrp_sync_group").collect(),
         members: named("vrrp_instance"),
         instances: Vec::new(),
@@ -99,27 +120,29 @@ fn read_node(text: &str, offset: usize, host: Option<&str>) -> Node {
         is_strict: false,
         has_firewall_rules: true,
         version: None,
+        down_timer_adverts: None,
         interface: None,
         script_user: None,
         client_certificate: None,
     };
     // Global settings are read first, wherever they are in the file.
     for statement in statements.iter().filter(|statement| statement.keyword() == "global_defs") {
-        reader.global(statement, &statements);
+        reader.global(statement, statements);
     }
     for statement in statements.iter().filter(|statement| statement.keyword() == "SSL") {
         reader.ssl(statement);
     }
-    reader.review(&["top"], &Statement { block: statements.clone(), ..Statement::default() });
-    for statement in &statements {
+    reader.review(&["top"], &file);
+    for statement in statements {
         match statement.keyword() {
             "vrrp_instance" => reader.vrrp_instance(statement),
             "vrrp_sync_group" => reader.review(&["vrrp_sync_group"], statement),
             "virtual_server" => reader.virtual_server(statement),
             _ => {}
         }
+        reader.usage.check_servers(statement.line)?;
     }
-    Node { name: host.map(str::to_owned), source: reader.source, instances: reader.instances }
+    Ok(Node { name: host.map(str::to_owned), source: reader.source, instances: reader.instances })
 }
 
 /// Whether a line contains a Jinja, ERB, Go or shell template placeholder or directive.
@@ -145,6 +168,11 @@ struct Reader<'a> {
     /// Groups of virtual servers, by name.
     groups: HashMap<&'a str, &'a Statement>,
     scripts: HashMap<&'a str, &'a Statement>,
+    processes: HashMap<&'a str, &'a Statement>,
+    find_file: Option<FindFile>,
+    usage: &'a mut Usage,
+    /// The lines of the blocks that have been reviewed and that several instances may refer to.
+    reviewed: HashSet<usize>,
     sync_groups: Vec<&'a Statement>,
     /// The `vrrp_instance` blocks, by name.
     members: HashMap<&'a str, &'a Statement>,
@@ -156,6 +184,8 @@ struct Reader<'a> {
     has_firewall_rules: bool,
     /// Default VRRP version.
     version: Option<String>,
+    /// The default number of missed advertisements after which a backup takes over.
+    down_timer_adverts: Option<String>,
     /// The default interface for instances.
     interface: Option<String>,
     /// The default user for scripts.
@@ -231,8 +261,7 @@ impl Reader<'_> {
                                 hysteresis weight uthreshold lthreshold retry nb_get_retry delay_before_retry connect_timeout \
                                 connect_port connect_ip virtualhost path digest misc_timeout interface state priority \
                                 virtual_router_id advert_int preempt_delay unicast_src_ip interval timeout rise fall";
-        const LISTS: &str =
-            "virtual_ipaddress virtual_ipaddress_excluded unicast_peer track_script track_interface group";
+        const LISTS: &str = "virtual_ipaddress virtual_ipaddress_excluded unicast_peer track_script track_interface track_process group";
         let keyword = statement.keyword();
         let is_in = |list: &str| list.split(' ').any(|known| known == keyword);
         let first = if is_in(LISTS) { 1 } else { 2 };
@@ -262,6 +291,7 @@ impl Reader<'_> {
                 // `vrrp_iptables` without a chain turns the rules off.
                 "vrrp_iptables" => self.has_firewall_rules = statement.value().is_some(),
                 "vrrp_version" => self.version = statement.value().map(str::to_owned),
+                "vrrp_down_timer_adverts" => self.down_timer_adverts = statement.value().map(str::to_owned),
                 "default_interface" => self.interface = statement.value().map(str::to_owned),
                 "script_user" => self.script_user = statement.value().map(str::to_owned),
                 // With this keyword, keepalived does not run commands as root by default.

@@ -1,7 +1,7 @@
 //! Converts the configuration of keepalived, or a saved ipvsadm table, into a onemac config.
 //!
-//! [`ipvsadm()`] and [`keepalived_cluster`] return an [`Imported`]: a config that `onemac check` accepts, with notes on values to
-//! fill in and on every known difference in behaviour. Both readers produce LVS virtual services, which `assemble` turns into
+//! [`ipvsadm()`] and [`keepalived_cluster`] return an [`Imported`]: a config, with notes on values to fill in
+//! and on every known difference in behaviour. Both readers produce LVS virtual services, which `assemble` turns into
 //! onemac services. The crate does no I/O.
 
 #![forbid(unsafe_code)]
@@ -10,9 +10,11 @@ mod assemble;
 mod global_settings;
 mod ipvsadm;
 mod keepalived;
+pub mod limits;
 mod lvs;
 mod notes;
 mod ports;
+pub mod scripts;
 #[cfg(test)]
 mod tests;
 mod words;
@@ -24,7 +26,8 @@ pub use notes::{ImportErrors, Note};
 /// The result of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Imported {
-    /// The config in YAML, with comments that name its placeholders.
+    /// The config in YAML, with comments that name its placeholders. `onemac check` accepts it once every gossip address
+    /// that starts with [`onemac_config::GOSSIP_PLACEHOLDER`] has been filled in.
     pub yaml: String,
     /// Settings that the source lacks, for the operator to fill in.
     pub placeholders: Vec<Note>,

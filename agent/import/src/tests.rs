@@ -5,19 +5,32 @@ use onemac_config::{
 
 use crate::{ConfigFile, Imported, Options, ipvsadm, keepalived, keepalived_cluster};
 
+mod limits;
 mod nodes;
 mod notify;
+mod scripts;
+mod tolerance;
 mod vrrp;
 
 fn faults(read: fn(&str) -> Result<Imported, crate::ImportErrors>, text: &str) -> String {
     read(text).map(|imported| imported.yaml).unwrap_err().at("f")
 }
 
+/// Parses an imported config after filling in the addresses that are unknown.
+fn parse(yaml: &str) -> ClusterConfig {
+    let fill = |(index, line): (usize, &str)| match line.split_once(onemac_config::GOSSIP_PLACEHOLDER) {
+        Some((head, rest)) => format!("{head}203.0.113.{index}:{}\n", rest.split_once(':').unwrap().1),
+        None => format!("{line}\n"),
+    };
+    let filled: String = yaml.lines().enumerate().map(fill).collect();
+    onemac_config::parse("a", &filled).unwrap_or_else(|problems| panic!("{problems}\n{yaml}"))
+}
+
 /// Imports the text and returns the config, along with the notes about unconverted settings.
 fn read(read: fn(&str) -> Result<Imported, crate::ImportErrors>, text: &str) -> (ClusterConfig, String) {
     let Imported { yaml, lost, .. } =
         read(text).unwrap_or_else(|faults| panic!("{}\n{text}", faults.at("f")));
-    let config = onemac_config::parse("a", &yaml).unwrap_or_else(|problems| panic!("{problems}\n{yaml}"));
+    let config = parse(&yaml);
     assert_eq!(config.ineffective_keys(), []);
     (config, lost.iter().map(|note| note.at("f")).collect::<Vec<_>>().join("\n"))
 }
@@ -59,9 +72,9 @@ fn reports_and_skips_invalid_ipvsadm_lines() {
     // The real servers of a skipped virtual service are skipped too.
     let right = "-a -t 192.0.2.1:80 -r 10.0.0.1 -m\n-a --sctp-service 192.0.2.1:84 -r 10.0.0.1 -m\n\
                  -A -t 192.0.2.1:90 -s rr\n-a -t 192.0.2.1:90 -r 10.0.0.1 -g\n";
-    let (config, told) = read(ipvsadm, &format!("{wrong}{right}"));
+    let (config, notes) = read(ipvsadm, &format!("{wrong}{right}"));
     assert_eq!(config.services.len(), 1);
-    assert_eq!(told.lines().count(), 14, "{told}");
+    assert_eq!(notes.lines().count(), 14, "{notes}");
     for (line, part) in [
         (1, "`fastest` is not a scheduler; expected one of rr,"),
         (2, "has not been added"),
@@ -78,7 +91,7 @@ fn reports_and_skips_invalid_ipvsadm_lines() {
         (13, "`300`"),
         (14, "needs a port"),
     ] {
-        let found = told.lines().nth(line - 1).unwrap();
+        let found = notes.lines().nth(line - 1).unwrap();
         assert!(found.starts_with(&format!("f:{line}: ")) && found.contains(part), "{found}");
     }
 }
@@ -92,8 +105,8 @@ fn rejects_unusable_input_with_one_error() {
         (script, "f:4: the script uses variables. Run it, and then import the output of `ipvsadm-save -n`"),
         ("# empty rules file for ipvsadm\n", "no virtual service"),
     ] {
-        let told = faults(ipvsadm, text);
-        assert!(told.lines().count() == 1 && told.contains(part), "{told}");
+        let notes = faults(ipvsadm, text);
+        assert!(notes.lines().count() == 1 && notes.contains(part), "{notes}");
     }
     assert!(faults(keepalived, "global_defs {\n}\n").contains("no virtual_server or"));
 }
@@ -102,9 +115,9 @@ fn rejects_unusable_input_with_one_error() {
 fn parses_shell_startup_script() {
     let text = "#!/bin/sh\nifconfig eth0:0 192.0.2.1 up\nsudo /sbin/ipvsadm -C && ipvsadm -A -t 192.0.2.1:80 -p \\\n  -s rr\n\
                 ipvsadm -a -t 192.0.2.1:80 -r 10.0.0.1 -g >/dev/null 2>&1; ipvsadm -Ln --timeout\necho done # ipvsadm\n";
-    let (config, told) = read(ipvsadm, text);
+    let (config, notes) = read(ipvsadm, text);
     assert_eq!(backends(&config.services[0]).persistence.unwrap().as_secs(), 360);
-    assert!(told.lines().count() == 1 && told.starts_with("f:2: commands other than ipvsadm"), "{told}");
+    assert!(notes.lines().count() == 1 && notes.starts_with("f:2: commands other than ipvsadm"), "{notes}");
 }
 
 /// The table does not give the address of a firewall mark service, so it gets a placeholder rather than another
@@ -119,8 +132,8 @@ fn fwmark_service_gets_placeholder_vip() {
             .iter()
             .any(|note| note.line == Some(1) && note.what.contains("firewall mark 80"))
     );
-    let (config, told) = read(ipvsadm, text);
-    assert_eq!((config.vips.len(), told.as_str()), (2, ""));
+    let (config, notes) = read(ipvsadm, text);
+    assert_eq!((config.vips.len(), notes.as_str()), (2, ""));
     let [dns, marked] = ["192.0.2.53", "192.0.2.1"].map(|vip| vec![vip.parse().unwrap()]);
     assert_eq!((&config.services[0].vips, &config.services[1].vips), (&marked, &dns));
 }
@@ -144,7 +157,7 @@ fn merges_server_checks_and_imports_weighted_quorum() {
             "virtual_server 192.0.2.1 80 {{\n  protocol TCP\n  quorum 2\n{more}\n{sorry}\n{servers}}}\n"
         );
         let imported = keepalived(&text).unwrap();
-        let config = onemac_config::parse("a", &imported.yaml).unwrap();
+        let config = parse(&imported.yaml);
         assert_eq!(backends(&config.services[0]).quorum, quorum, "{weights:?}");
         assert_eq!(imported.lost, []);
         assert!(
@@ -165,7 +178,7 @@ fn reports_and_skips_invalid_values() {
                 virtual_server 192.0.2.1 81 {\n  lb_kind LAN\nprotocol TCP\n  real_server 10.0.0.1 81 {\n  }\n}\n\
                 virtual_server group none {\n}\n\
                 virtual_server 192.0.2.300-4 80 {\nprotocol TCP\n}\n";
-    let (config, told) = read(keepalived, text);
+    let (config, notes) = read(keepalived, text);
     assert_eq!(config.services.len(), 2);
     let lines = [
         (1, "eighty"),
@@ -177,11 +190,11 @@ fn reports_and_skips_invalid_values() {
         (19, "`none`"),
         (21, "range"),
     ];
-    assert_eq!(told.lines().count(), lines.len(), "{told}");
+    assert_eq!(notes.lines().count(), lines.len(), "{notes}");
     for (line, part) in lines {
         assert!(
-            told.lines().any(|l| l.starts_with(&format!("f:{line}: ")) && l.contains(part)),
-            "{line}: {told}"
+            notes.lines().any(|l| l.starts_with(&format!("f:{line}: ")) && l.contains(part)),
+            "{line}: {notes}"
         );
     }
 }
@@ -189,9 +202,9 @@ fn reports_and_skips_invalid_values() {
 #[test]
 fn keeps_first_of_duplicate_services() {
     let twice = virtual_server("", "").repeat(2);
-    let (config, told) = read(keepalived, &twice);
+    let (config, notes) = read(keepalived, &twice);
     assert_eq!(config.services.len(), 1);
-    assert!(told.starts_with("f:9: this virtual service is already defined on line 1"), "{told}");
+    assert!(notes.starts_with("f:9: this virtual service is already defined on line 1"), "{notes}");
 }
 
 #[test]
@@ -202,20 +215,20 @@ fn drops_ops_flag_with_nat() {
         );
         let imported = keepalived(&text).unwrap();
         assert_eq!(imported.yaml.contains("ops"), works, "{}", imported.yaml);
-        let told = imported.lost.iter().any(|note| note.what.starts_with("the flag ops is dropped: "));
-        assert_eq!(told, !works, "{:?}", imported.lost);
+        let notes = imported.lost.iter().any(|note| note.what.starts_with("the flag ops is dropped: "));
+        assert_eq!(notes, !works, "{:?}", imported.lost);
     }
 }
 
 /// The expected defaults are taken from keepalived's source code.
 #[test]
 fn omitted_settings_use_keepalived_defaults() {
-    let (config, told) = read(
+    let (config, notes) = read(
         keepalived,
         "virtual_server 192.0.2.1 0 {\nweight 7\nlb_kind DR\nreal_server 10.0.0.1 {\n}\n}\n\
          virtual_server 192.0.2.2 80 {\nprotocol TCP\npersistence_granularity 255.255.255.0\nreal_server 10.0.0.1 80 {\n}\n}\n",
     );
-    assert_eq!(told, "");
+    assert_eq!(notes, "");
     let [all, one] = &config.services[..] else { panic!("{:?}", config.services) };
     assert_eq!((all.protocols[0].to_string().as_str(), backends(all).servers[0].weight), ("udp", 7));
     for service in [all, one] {
@@ -226,14 +239,14 @@ fn omitted_settings_use_keepalived_defaults() {
 
 #[test]
 fn check_inherits_settings_and_server_port() {
-    let (check, told) = check("connect_timeout 2\ndelay_loop 9\nretry 2", "TCP_CHECK {\n}");
-    assert_eq!((check.timeout.as_secs(), check.fall, check.port, told.as_str()), (2, 3, None, ""));
+    let (check, notes) = check("connect_timeout 2\ndelay_loop 9\nretry 2", "TCP_CHECK {\n}");
+    assert_eq!((check.timeout.as_secs(), check.fall, check.port, notes.as_str()), (2, 3, None, ""));
     // Direct routing does not change the destination port.
     let text = virtual_server("", "TCP_CHECK {\n}").replace("10.0.0.1 80", "10.0.0.1 8080");
-    let (config, told) = read(keepalived, &text);
+    let (config, notes) = read(keepalived, &text);
     let of_servers = backends(&config.services[0]);
     assert_eq!((of_servers.check.as_ref().unwrap().port, of_servers.servers[0].port), (Some(8080), None));
-    assert_eq!((config.services[0].ports[0].first, told.as_str()), (80, ""));
+    assert_eq!((config.services[0].ports[0].first, notes.as_str()), (80, ""));
 }
 
 #[test]
@@ -256,8 +269,8 @@ fn rejects_unrendered_templates() {
         "\n!\n{% for vip in vips %}\n",
         "\n\nstate ${A:-b}\n",
     ] {
-        let told = keepalived(text).unwrap_err().at("f");
-        assert!(told.starts_with("f:3: this is a template"), "{told}");
+        let notes = keepalived(text).unwrap_err().at("f");
+        assert!(notes.starts_with("f:3: this is a template"), "{notes}");
     }
 }
 
@@ -266,8 +279,8 @@ fn misc_check_keeps_user_and_quoting() {
     let misc = |rest: &str| format!("MISC_CHECK {{\nmisc_path '/bin/chk a \"b c\"'\n{rest}\n}}");
     let user = |head: &str, rest: &str| {
         let text = format!("{head}{}", virtual_server("", &misc(rest)));
-        let (config, told) = read(keepalived, &text);
-        assert_eq!(told, "");
+        let (config, notes) = read(keepalived, &text);
+        assert_eq!(notes, "");
         match &backends(&config.services[0]).check.as_ref().unwrap().kind {
             CheckKind::Exec { command, user } => {
                 assert_eq!(command[..], ["/bin/chk", "a", "b c"]);
@@ -296,33 +309,33 @@ fn reports_unsupported_check_settings() {
         ("HTTP_GET {\nurl {\npath /a\n}\nurl {\npath /b\n}\n}", "the url /b"),
         ("TCP_CHECK {\nconnect_tmeout 3\n}", "unknown keyword"),
     ] {
-        let (_, told) = check("", check_);
-        assert!(told.lines().count() == 1 && told.contains(part), "{check_}: {told}");
+        let (_, notes) = check("", check_);
+        assert!(notes.lines().count() == 1 && notes.contains(part), "{check_}: {notes}");
     }
 }
 
 #[test]
 fn client_certificate_is_imported() {
     let checked = virtual_server("", "SSL_GET {\nurl {\npath /\n}\n}");
-    let (config, told) =
+    let (config, notes) =
         read(keepalived, &(checked + "SSL {\ncertificate /etc/a.pem\nkey /etc/a.key\npassword hunter2\n}\n"));
     let kind = &backends(&config.services[0]).check.as_ref().unwrap().kind;
     let CheckKind::Http { tls: Some(tls), .. } = kind else { panic!("{kind:?}") };
     let client = tls.client.clone().unwrap();
     assert_eq!((client.cert, client.key), ("/etc/a.pem".into(), Some("/etc/a.key".into())));
-    assert!(told.contains("encrypted private keys") && !told.contains("hunter2"), "{told}");
+    assert!(notes.contains("encrypted private keys") && !notes.contains("hunter2"), "{notes}");
 }
 
 #[test]
 fn servers_keep_their_own_checks() {
     let text = "virtual_server 192.0.2.1 53 {\nprotocol UDP\nreal_server 10.0.0.1 53 {\nUDP_CHECK {\npayload 0a 1\n\
                 require_reply 0x\n}\n}\nreal_server 10.0.0.2 53 {\nTCP_CHECK {\n}\n}\nreal_server 10.0.0.3 53 {\n}\n}\n";
-    let (config, told) = read(keepalived, text);
+    let (config, notes) = read(keepalived, text);
     let of_servers = backends(&config.services[0]);
     let kinds = of_servers.servers.iter().map(|server| Some(server.check.as_ref()?.kind.clone()));
     let udp = CheckKind::Udp { send: BytePattern::parse("0a01").unwrap(), reply: BytePattern::parse("0x") };
     assert_eq!(kinds.collect::<Vec<_>>(), [Some(udp), Some(CheckKind::Tcp), None]);
-    assert_eq!((&of_servers.check, told.as_str()), (&None, ""));
+    assert_eq!((&of_servers.check, notes.as_str()), (&None, ""));
 }
 
 #[test]
@@ -342,12 +355,12 @@ fn imports_status_codes_and_literal_patterns() {
 fn expands_address_ranges() {
     let text = "virtual_server_group g {\n 192.0.2.9-11 80\n 192.0.2.16/30 80\n 2001:db8::e-10 80\n}\n\
                 virtual_server group g {\nprotocol TCP\n real_server 10.0.0.1 80 {\n }\n}\n";
-    let (config, told) = read(keepalived, text);
+    let (config, notes) = read(keepalived, text);
     assert_eq!(config.vips.len(), 10);
     assert_eq!(config.services[0].vips.len(), 7);
     // The real server has no address in the other family. One note reports that, and another reports that those
     // services are skipped.
-    assert_eq!(told.lines().count(), 2, "{told}");
+    assert_eq!(notes.lines().count(), 2, "{notes}");
 }
 
 #[test]
@@ -361,8 +374,8 @@ fn vip_on_server_network_becomes_gateway() {
     let text = instance("inside", "eth1", "10.0.0", "10.0.0.254/24")
         + &instance("outside", "eth0", "192.0.2", "192.0.2.1")
         + "virtual_server 192.0.2.1 80 {\n protocol TCP\n real_server 10.0.0.1 80 {\n }\n}\n";
-    let (config, told) = read(keepalived, &text);
-    assert_eq!((config.vips.len(), told.as_str()), (1, ""));
+    let (config, notes) = read(keepalived, &text);
+    assert_eq!((config.vips.len(), notes.as_str()), (1, ""));
     let gateway = backends(&config.services[0]).gateway.clone().unwrap();
     assert_eq!((gateway.address.to_string().as_str(), gateway.interface.as_str()), ("10.0.0.254", "eth1"));
     let hosts: Vec<String> =
@@ -390,8 +403,8 @@ fn directors_as_real_servers_become_local() {
         )
     };
     let text = instance("pair", peers, "192.0.2.54") + &marked(3, 443) + &marked(7, 80);
-    let (config, told) = read(keepalived, &text);
-    assert_eq!((config.services.len(), told.as_str()), (2, ""));
+    let (config, notes) = read(keepalived, &text);
+    assert_eq!((config.services.len(), notes.as_str()), (2, ""));
     for (service, port) in config.services.iter().zip([443, 80]) {
         let backends = backends(service);
         assert_eq!((service.ports[0].first, service.mode), (port, Mode::Shared));
@@ -416,42 +429,42 @@ fn fwmark_service_uses_virtual_server_protocol() {
         let text = format!(
             "virtual_server fwmark 3 {{\nprotocol {written}\nops\nlb_kind DR\nreal_server 10.0.0.1 53 {{\n}}\n}}\n"
         );
-        let (config, told) = read(keepalived, &text);
+        let (config, notes) = read(keepalived, &text);
         let service = &config.services[0];
         assert_eq!((service.protocols.as_slice(), service.mode), (&[protocol][..], Mode::Shared));
-        assert_eq!((backends(service).flags.len(), told.as_str()), (1, ""));
+        assert_eq!((backends(service).flags.len(), notes.as_str()), (1, ""));
     }
 }
 
 #[test]
 fn drops_flags_that_keepalived_ignores() {
-    for (written, flags, notes) in [
+    for (written, flags, count) in [
         ("lb_algo mh\nsh-fallback", 0, 1),
         ("sh-port\nlb_algo sh", 0, 1),
         ("lb_algo sh\nsh-port", 1, 0),
         ("lb_algo mh\nmh-port", 1, 0),
         ("protocol TCP\nops", 0, 0),
     ] {
-        let (config, told) = read(keepalived, &virtual_server(written, ""));
-        let found = (backends(&config.services[0]).flags.len(), told.lines().count());
-        assert_eq!(found, (flags, notes), "{written}: {told}");
+        let (config, notes) = read(keepalived, &virtual_server(written, ""));
+        let found = (backends(&config.services[0]).flags.len(), notes.lines().count());
+        assert_eq!(found, (flags, count), "{written}: {notes}");
     }
 }
 
 #[test]
 fn skips_commands_that_only_mention_ipvsadm() {
     let table = "-A -t 192.0.2.1:80\n-a -t 192.0.2.1:80 -r 10.0.0.1\n";
-    let (_, told) = read(ipvsadm, &format!("{table}chkconfig ipvsadm on\n"));
-    assert!(told.lines().count() == 1 && told.starts_with("f:3: commands other than ipvsadm"), "{told}");
-    let (_, told) = read(ipvsadm, &format!("{table}ipvsadm \u{2013}A -t 192.0.2.1:81\n"));
-    assert!(told.contains('\u{2013}'), "{told}");
+    let (_, notes) = read(ipvsadm, &format!("{table}chkconfig ipvsadm on\n"));
+    assert!(notes.lines().count() == 1 && notes.starts_with("f:3: commands other than ipvsadm"), "{notes}");
+    let (_, notes) = read(ipvsadm, &format!("{table}ipvsadm \u{2013}A -t 192.0.2.1:81\n"));
+    assert!(notes.contains('\u{2013}'), "{notes}");
 }
 
 #[test]
 fn reports_missing_include_file() {
     let text = virtual_server("include web.conf", "");
-    let (_, told) = read(keepalived, &text);
-    assert!(told.starts_with("f:4: cannot read the included file web.conf"), "{told}");
+    let (_, notes) = read(keepalived, &text);
+    assert!(notes.starts_with("f:4: cannot read the included file web.conf"), "{notes}");
 }
 
 #[test]
@@ -464,9 +477,9 @@ fn failure_detection_time_matches_keepalived() {
         ("MISC_CHECK {\nmisc_path /bin/true\n}", 30_000, 30_000, 1),
         ("MISC_CHECK {\nmisc_path /bin/true\nmisc_timeout 40\n}", 40_000, 40_000, 1),
     ] {
-        let (check, told) = check("delay_loop 30", checked);
+        let (check, notes) = check("delay_loop 30", checked);
         let found = (check.interval.as_millis(), check.timeout.as_millis(), check.fall);
-        assert_eq!((found, told.as_str()), ((interval, timeout, fall), ""), "{checked}");
+        assert_eq!((found, notes.as_str()), ((interval, timeout, fall), ""), "{checked}");
     }
 }
 
@@ -474,9 +487,9 @@ fn failure_detection_time_matches_keepalived() {
 #[test]
 fn drops_parts_that_the_parser_rejects() {
     let broken = "HTTP_GET {\nurl {\npath \"no path\"\n}\n}";
-    let (config, told) = read(keepalived, &virtual_server("", broken));
+    let (config, notes) = read(keepalived, &virtual_server("", broken));
     assert_eq!(backends(&config.services[0]).check, None);
-    assert!(told.starts_with("f:1: the check of the service http had to be dropped: "), "{told}");
+    assert!(notes.starts_with("f:1: the check of the service http had to be dropped: "), "{notes}");
 }
 
 /// If there are more services than a cluster allows, the first ones are converted and a single note covers the rest.
@@ -491,15 +504,15 @@ fn truncates_services_beyond_the_limit() {
         )
     };
     let table: String = (0..20_000).map(one).collect();
-    let (config, told) = read(ipvsadm, &table);
-    assert_eq!((config.services.len(), told.lines().count()), (64, 1), "{told}");
+    let (config, notes) = read(ipvsadm, &table);
+    assert_eq!((config.services.len(), notes.lines().count()), (64, 1), "{notes}");
 }
 
 #[test]
 fn status_code_lines_accumulate() {
-    let (check, told) = check("", "HTTP_GET {\nurl {\npath /\nstatus_code 204\nstatus_code 301-302\n}\n}");
+    let (check, notes) = check("", "HTTP_GET {\nurl {\npath /\nstatus_code 204\nstatus_code 301-302\n}\n}");
     let CheckKind::Http { status, .. } = check.kind else { panic!("{check:?}") };
-    assert_eq!((status, told.as_str()), (vec![204..=204, 301..=302], ""));
+    assert_eq!((status, notes.as_str()), (vec![204..=204, 301..=302], ""));
 }
 
 #[test]
@@ -518,6 +531,6 @@ fn imports_inhibit_on_failure() {
 
 #[test]
 fn rejected_value_is_reported_at_its_source_line() {
-    let (_, told) = read(keepalived, &virtual_server("", "HTTP_GET {\nurl {\npath \"/a b\"\n}\n}"));
-    assert!(told.starts_with("f:1: the check of the service http had to be dropped: `path`"), "{told}");
+    let (_, notes) = read(keepalived, &virtual_server("", "HTTP_GET {\nurl {\npath \"/a b\"\n}\n}"));
+    assert!(notes.starts_with("f:1: the check of the service http had to be dropped: `path`"), "{notes}");
 }

@@ -19,16 +19,18 @@ fn imports_match_golden_files() {
         let name = source.file_name().unwrap().to_string_lossy().into_owned();
         let imported = if name.ends_with(".ipvsadm") { ipvsadm(&text) } else { keepalived(&text) };
         let imported = imported.unwrap_or_else(|faults| panic!("{}", faults.at(&name)));
-        let config = onemac_config::parse(&name, &imported.yaml);
+        let filled =
+            imported.yaml.replace(&format!("{}director", onemac_config::GOSSIP_PLACEHOLDER), "203.0.113.");
+        let config = onemac_config::parse(&name, &filled);
         assert!(config.is_ok(), "{name}: {}\n{}", config.unwrap_err(), imported.yaml);
         let mut notes = String::new();
-        let mut tell = |title: &str, list: &[Note]| {
+        let mut append = |title: &str, list: &[Note]| {
             writeln!(notes, "{title}:").unwrap();
             list.iter().for_each(|note| writeln!(notes, "{}", note.at(&name)).unwrap());
         };
-        tell("review", &imported.placeholders);
-        tell("differs", &imported.lost);
-        tell("unknown", &imported.unknown);
+        append("review", &imported.placeholders);
+        append("differs", &imported.lost);
+        append("unknown", &imported.unknown);
         same(&source.with_file_name(format!("{name}.yaml")), &imported.yaml);
         same(&source.with_file_name(format!("{name}.notes")), &notes);
     }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use onemac_checks::{Job, Outcome, Runner};
-use onemac_decisions::health::check_applies_to_host;
+use onemac_decisions::health::{HealthTracker, check_applies_to_host};
 use tokio::sync::mpsc::Receiver;
 
 use super::context::Context;
@@ -11,35 +11,58 @@ use crate::util::clock;
 use crate::util::error::{Failure, Result};
 use crate::util::random;
 
-/// The health check thread and its result channel, or `None` until a configuration defines a check.
+/// The health check thread and its jobs.
 #[derive(Default)]
-pub struct Checks(Option<(Runner, Receiver<Outcome>)>);
+pub struct Checks {
+    /// The thread and its result channel, or `None` until a configuration defines a check.
+    thread: Option<(Runner, Receiver<Outcome>)>,
+    /// Every configured check, and whether the thread runs it.
+    jobs: Vec<(Job, bool)>,
+}
 
 impl Checks {
     /// Starts or updates the health checks to match the configured services.
     pub fn reconfigure(&mut self, Context { config, file, .. }: &Context) -> Result<()> {
         let base = file.parent().unwrap_or(Path::new("."));
         let services = config.services.iter().filter(|service| check_applies_to_host(service));
-        let jobs: Vec<Job> = services.filter_map(|service| Job::new(config, service, base)).collect();
-        match &self.0 {
-            Some((runner, _)) => runner.replace(jobs),
-            None if jobs.is_empty() => {}
-            None => {
-                let started = Runner::start(jobs, u64::from_le_bytes(random::bytes()?), clock::now);
-                self.0 = Some(started.map_err(cannot!("start the health checks"))?);
-            }
+        let jobs = services.flat_map(|service| Job::for_service(config, service, base));
+        let runs =
+            |job: &Job| !job.check.active_only || self.jobs.iter().any(|(old, runs)| *runs && old == job);
+        self.jobs = jobs.map(|job| (job.clone(), runs(&job))).collect();
+        if self.thread.is_none() && !self.jobs.is_empty() {
+            let started = Runner::start(Vec::new(), u64::from_le_bytes(random::bytes()?), clock::now);
+            self.thread = Some(started.map_err(cannot!("start the health checks"))?);
         }
+        self.send_jobs();
         Ok(())
+    }
+
+    /// Starts and stops the checks that run only on the active host.
+    pub fn follow_roles(&mut self, healths: &HealthTracker) {
+        let mut has_changed = false;
+        for (job, runs) in self.jobs.iter_mut().filter(|(job, _)| job.check.active_only) {
+            let is_scheduled = healths.is_scheduled(&job.service, job.index);
+            has_changed |= std::mem::replace(runs, is_scheduled) != is_scheduled;
+        }
+        if has_changed {
+            self.send_jobs();
+        }
+    }
+
+    fn send_jobs(&self) {
+        if let Some((runner, _)) = &self.thread {
+            runner.replace(self.jobs.iter().filter(|(_, runs)| *runs).map(|(job, _)| job.clone()).collect());
+        }
     }
 
     /// Waits for the next result. Never completes if there are no checks.
     pub async fn next_outcome(&mut self) -> Result<Outcome> {
-        let Some((_, outcomes)) = &mut self.0 else { return std::future::pending().await };
+        let Some((_, outcomes)) = &mut self.thread else { return std::future::pending().await };
         outcomes.recv().await.ok_or_else(|| Failure::failed("the health check thread exited unexpectedly"))
     }
 
     /// Returns the number of results that were dropped because the agent was busy.
     pub fn lost(&self) -> u64 {
-        self.0.as_ref().map_or(0, |(runner, _)| runner.dropped_results())
+        self.thread.as_ref().map_or(0, |(runner, _)| runner.dropped_results())
     }
 }

@@ -127,7 +127,7 @@ impl Driver {
                 outcome = self.checks.next_outcome(), if is_installed => {
                     let (outcome, now) = (outcome?, self.now());
                     self.housekeeping.counts.record_check(&outcome);
-                    self.agent.record_check(now, outcome.at, outcome.service, outcome.result);
+                    self.agent.record_check(now, outcome.at, (&outcome.service, outcome.index), outcome.result);
                 }
                 up = self.links.changed(), if is_installed => {
                     let (up, now) = (up?, self.now());
@@ -150,6 +150,7 @@ impl Driver {
                 Some(Ok(checked)) = self.requests.restart.checks.join_next() => self.requests.restart.decide(clock::now(), checked),
             }
             self.finish_iteration().await;
+            self.checks.follow_roles(&self.agent.healths);
         }
         // Give the final report time to leave the socket's send queue, since the core does not wait for it.
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -179,12 +180,7 @@ impl Driver {
             {
                 TerminationSignal::First => self.leave(),
                 TerminationSignal::Duplicate => {}
-                TerminationSignal::Second => {
-                    tracing::warn!(
-                        "received a second termination signal; exiting without handing over this host's slices"
-                    );
-                    return Ok(ControlFlow::Break(()));
-                }
+                TerminationSignal::Second => return Ok(self.stop_now()),
             },
             Notice::Failed(failure) => return Err(failure),
         }

@@ -3,6 +3,7 @@
 mod hook_thread;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use onemac_config::Role;
 use onemac_decisions::agent::Agent;
@@ -51,10 +52,21 @@ impl RoleReporter {
         self.hooks.is_busy()
     }
 
+    /// Returns the longest time that the pending hooks can take.
+    pub fn pending_timeout(&self) -> Duration {
+        self.hooks.pending_timeout()
+    }
+
     fn report(&mut self, context: &Context, transitions: Vec<Transition>) {
         for transition in transitions {
             if transition.is_event {
                 context.warnings.events().emit(event(&transition));
+            }
+            if transition.ends_split_brain && !transition.hooks.is_empty() {
+                tracing::info!(
+                    "another host was active for service {} too and has stepped down, so the `active` hooks run again",
+                    transition.service
+                );
             }
             let service = context.config.service(&transition.service);
             if !transition.hooks.is_empty() || service.is_some_and(|it| !it.role_hooks.is_empty()) {
@@ -71,10 +83,10 @@ impl RoleReporter {
                     tracing::info!("the `{role}` hooks of service {service} have finished");
                     self.failures.remove(&service);
                 }
-                Some((command, error)) => {
+                Some((program, error)) => {
                     self.failures.insert(
                         service.clone(),
-                        LocalFault::RoleHookFailed { service, role, command, error },
+                        LocalFault::RoleHookFailed { service, role, program, error },
                     );
                 }
             }

@@ -32,13 +32,13 @@ pub fn jobs(selector: &mut Selector, vips: &[IpAddr], base: &Path, now: Time) ->
             timeout: check.timeout,
             base: base.to_owned(),
         };
-        Job { service: format!("{} {}", service.name, server.text()), check: check.clone(), target }
+        Job { service: format!("{} {}", service.name, server.text()), index: 0, check: check.clone(), target }
     };
     selector.checks(now).into_iter().map(job).collect()
 }
 
 /// Passes the result of one of those jobs to the selector.
-pub fn record(selector: &mut Selector, Outcome { service: job, result, at, percentage }: Outcome) {
+pub fn record(selector: &mut Selector, Outcome { service: job, result, at, percentage, .. }: Outcome) {
     if let Some((service, server)) = job.split_once(' ') {
         selector.record_check(&(service.to_owned(), server.to_owned()), result, percentage, at);
     }

@@ -8,7 +8,8 @@ use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_ipvs::Ipvs;
 
 use super::site::Site;
-use super::{Report, firewall, machine};
+use super::unit::Unit;
+use super::{Report, commands, firewall, keepalived, machine, rehearsal};
 use crate::config::instance::names;
 use crate::config::secret::Secrets;
 use crate::config::setup;
@@ -47,7 +48,15 @@ impl Site<'_> {
     pub async fn check(&self, report: &mut Report) {
         self.check_secret(report);
         self.check_ipvs(report);
-        super::roles::check(report, self.config);
+        let unit = Unit::read();
+        commands::check(report, self, unit.as_ref());
+        if self.agent.is_none() {
+            let is_migration = keepalived::manages(&self.config.vips);
+            if is_migration && unit.is_some() {
+                keepalived::check_boot(report);
+            }
+            rehearsal::check(report, self, unit.as_ref(), is_migration).await;
+        }
         if self.config.services.iter().any(|service| service.cut_connections) {
             machine::check_socket_destruction(report);
         }
@@ -78,9 +87,16 @@ impl Site<'_> {
                 ),
             ),
         }
-        for warning in super::check_servers(self.config, self.host, self.agent.map(|agent| agent.process.pid))
-        {
+        let pid = self.agent.map(|agent| agent.process.pid);
+        for warning in super::check_servers(self.config, self.host, pid) {
             report.note(warning.what, "this affects clients of the VIPs", warning.advice);
+        }
+        if let Some(note) = super::unchecked_ports(self.config, self.host, pid) {
+            report.note(
+                note.what,
+                "if one of these servers stops on a host, its clients stay on that host and fail",
+                note.advice,
+            );
         }
         // A running agent reports these itself.
         for note in self.config.notes().into_iter().filter(|_| self.agent.is_none()) {
@@ -332,6 +348,11 @@ impl Site<'_> {
                     "run `onemac doctor` as root",
                 );
             }
+            Err(_) if !probe_failed && keepalived::manages(vips) => report.note(
+                "the VIPs are in use, as is expected while keepalived runs",
+                "the agent does not start until keepalived has released them",
+                "once this command finds no problem on any host, cut over as docs/how-to/migrate-from-keepalived.md describes",
+            ),
             Err(error) => report.bad(
                 "a VIP is already in use",
                 error.to_string(),

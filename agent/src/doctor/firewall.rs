@@ -49,7 +49,7 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceInterf
         let client = if packet.to.is_ipv4() { CLIENT.0.into() } else { CLIENT.1.into() };
         !(packet.tracked && firewall.translates(&Packet { from: Some(client), ..packet.clone() }))
     });
-    let answers = reply_packets(site, &device, &firewall, &services);
+    let replies = reply_packets(site, &device, &firewall, &services);
     let why = "docs/reference/firewalls.md lists the ports that must be open";
     if report_drops(report, &firewall, &gossip) {
         report.good("no firewall rule on this host drops gossip from the other hosts", why);
@@ -57,7 +57,7 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceInterf
     if !services.is_empty() && report_drops(report, &firewall, &services) {
         report.good("no firewall rule on this host blocks a service", why);
     }
-    report_drops(report, &firewall, &answers);
+    report_drops(report, &firewall, &replies);
     if let Some(chain) = services.iter().find_map(|test| firewall.classifying_chain(&test.packet)) {
         report.note(
             "programs on this host cannot reach the VIP while another host is serving them",
@@ -69,9 +69,9 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceInterf
 }
 
 /// Reports the packets that the firewall is certain to drop. Returns `true` if there are none.
-fn report_drops(report: &mut Report, firewall: &Firewall, questions: &[TestPacket]) -> bool {
+fn report_drops(report: &mut Report, firewall: &Firewall, tests: &[TestPacket]) -> bool {
     let mut open = true;
-    for TestPacket { traffic, packet } in questions {
+    for TestPacket { traffic, packet } in tests {
         let Outcome::Dropped { by } = firewall.evaluate(packet) else { continue };
         open = false;
         let fault = FirewallFault::Drops {
@@ -90,21 +90,23 @@ fn report_drops(report: &mut Report, firewall: &Firewall, questions: &[TestPacke
 /// Returns whether conntrack, if enabled, sees all packets. When connections are followed or real servers reply through
 /// IPVS, the ruleset exempts packets that do not need tracking.
 fn all_tracked(config: &ClusterConfig) -> bool {
-    let answers_to_ipvs = |backends: &Backends| {
+    let replies_through_ipvs = |backends: &Backends| {
         let by_gateway = backends.method == Method::Nat && backends.gateway.is_some();
         by_gateway && backends.effective_engine() == Engine::Ipvs
     };
     let mut backends = config.services.iter().filter_map(|service| service.backends.as_ref());
-    setup::connection_tracking(config).services.is_empty() && !backends.any(answers_to_ipvs)
+    setup::connection_tracking(config).services.is_empty() && !backends.any(replies_through_ipvs)
 }
 
 /// Returns whether conntrack sees a service's packets for the given protocol.
 fn is_tracked(config: &ClusterConfig, service: &str, protocol: Protocol) -> bool {
     let services = setup::kernel_services(config);
-    let is_it = |it: &&Service| it.name == service && it.ports.is_some();
+    // Exemptions are by port, and a service for all traffic has no list of ports.
+    let is_it =
+        |it: &&Service| it.name == service && it.ports.as_ref().is_some_and(|ports| !ports.is_empty());
     match (services.iter().find(is_it), protocol) {
         _ if all_tracked(config) => true,
-        (Some(service), Protocol::Tcp) => service.tracked,
+        (Some(service), Protocol::Tcp) => service.tracked || service.cut,
         (Some(service), Protocol::Udp) => service.datagrams_tracked,
         (None, Protocol::Tcp) => true,
         (None, Protocol::Udp) => services.iter().any(|service| service.datagrams_tracked),
@@ -115,7 +117,7 @@ fn gossip(site: &Site<'_>, device: (u32, String)) -> Vec<TestPacket> {
     let to = site.host.gossip;
     let others = site.config.hosts.iter().filter(|host| host.name != site.host.name);
     let of_same_family = others.filter(|host| host.gossip.is_ipv4() == to.is_ipv4());
-    let question = |host: &onemac_config::Host| TestPacket {
+    let test = |host: &onemac_config::Host| TestPacket {
         traffic: Traffic::Gossip { host: host.name.clone(), from: host.gossip.ip() },
         packet: Packet {
             is_reply: false,
@@ -127,7 +129,7 @@ fn gossip(site: &Site<'_>, device: (u32, String)) -> Vec<TestPacket> {
             tracked: all_tracked(site.config),
         },
     };
-    of_same_family.map(question).collect()
+    of_same_family.map(test).collect()
 }
 
 /// Returns whether a service's client traffic traverses this host's input rules.
@@ -141,7 +143,7 @@ fn uses_input_chain(service: &onemac_config::Service, host: &str) -> bool {
 /// Returns the test packets for each service. For each protocol and address family, only the service's first port is
 /// tested.
 fn services(site: &Site<'_>, interface: &(u32, String)) -> Vec<TestPacket> {
-    let mut questions = Vec::new();
+    let mut tests = Vec::new();
     for Service { name, ports, vips, .. } in setup::kernel_services(site.config) {
         if !site.config.service(&name).is_none_or(|service| uses_input_chain(service, &site.host.name)) {
             continue;
@@ -153,7 +155,7 @@ fn services(site: &Site<'_>, interface: &(u32, String)) -> Vec<TestPacket> {
             for vip in first_of_each_family(&vips) {
                 let tracked = is_tracked(site.config, &name, protocol);
                 let interface = interface.clone();
-                questions.push(TestPacket {
+                tests.push(TestPacket {
                     traffic: Traffic::Requests { service: name.clone() },
                     packet: Packet {
                         is_reply: false,
@@ -168,7 +170,7 @@ fn services(site: &Site<'_>, interface: &(u32, String)) -> Vec<TestPacket> {
             }
         }
     }
-    questions
+    tests
 }
 
 /// Returns the replies to the test packets that the firewall accepts, plus replies from servers whose ports do not
@@ -177,9 +179,9 @@ fn reply_packets(
     site: &Site<'_>,
     interface: &(u32, String),
     firewall: &Firewall,
-    questions: &[TestPacket],
+    tests: &[TestPacket],
 ) -> Vec<TestPacket> {
-    let mut packets: Vec<Packet> = questions.iter().map(|question| question.packet.clone()).collect();
+    let mut packets: Vec<Packet> = tests.iter().map(|test| test.packet.clone()).collect();
     let agent = site.agent.map(|agent| agent.process.pid);
     for vip in first_of_each_family(&site.config.vips) {
         let protocol = Protocol::Udp;
@@ -190,18 +192,18 @@ fn reply_packets(
         }
     }
     packets.retain(|packet| !matches!(firewall.evaluate(packet), Outcome::Dropped { .. }));
-    let answer = |packet: Packet| TestPacket {
+    let reply = |packet: Packet| TestPacket {
         traffic: Traffic::Replies,
         packet: Packet { is_reply: true, ..packet },
     };
-    packets.into_iter().map(answer).collect()
+    packets.into_iter().map(reply).collect()
 }
 
 /// Reports ports that have a DNAT rule, such as a container's published ports, but whose VIP traffic bypasses
 /// conntrack. Those packets are not translated and are delivered to the host itself.
 fn check_published(report: &mut Report, site: &Site<'_>, interface: &(u32, String), firewall: &Firewall) {
     let config = site.config;
-    let (mut named, mut others) = (BTreeSet::new(), BTreeSet::new());
+    let (mut named, mut others, mut single) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     // Cache the result per service, since there are few services but possibly thousands of ports.
     let mut tracked: BTreeMap<(&str, u8), bool> = BTreeMap::new();
     let ports: Vec<u16> = firewall.translated_ports().into_iter().collect();
@@ -218,7 +220,8 @@ fn check_published(report: &mut Report, site: &Site<'_>, interface: &(u32, Strin
             let is_tracked = tracked
                 .entry((name, protocol.number()))
                 .or_insert_with(|| is_tracked(config, name, protocol));
-            if *is_tracked || !service.is_none_or(|s| uses_input_chain(s, &site.host.name)) {
+            let is_single = service.is_some_and(|service| service.mode == Mode::Single);
+            if *is_tracked && !is_single || !service.is_none_or(|s| uses_input_chain(s, &site.host.name)) {
                 continue;
             }
             let from = Some(if vip.is_ipv4() { CLIENT.0.into() } else { CLIENT.1.into() });
@@ -226,7 +229,11 @@ fn check_published(report: &mut Report, site: &Site<'_>, interface: &(u32, Strin
             let packet = Packet { is_reply: false, interface, from, to: vip, protocol, port, tracked: true };
             if firewall.translates(&packet) {
                 let is_named = service.is_some_and(|service| !service.ports.is_empty());
-                let ports = if is_named { &mut named } else { &mut others };
+                let ports = match (*is_tracked, is_named) {
+                    (true, _) => &mut single,
+                    (false, true) => &mut named,
+                    (false, false) => &mut others,
+                };
                 ports.insert(format!("{port}/{}", protocol.name()));
             }
         }
@@ -235,6 +242,13 @@ fn check_published(report: &mut Report, site: &Site<'_>, interface: &(u32, Strin
     let why = "these packets are untracked, so the DNAT rule does not apply to them";
     if !named.is_empty() {
         report.firewall_fault(FirewallFault::PublishedPortsUntracked { ports: Vec::from_iter(named) }, why);
+    }
+    if !single.is_empty() && site.agent.is_none() {
+        report.note(
+            format!("programs on a standby that connect to the VIP's published port {} reach the standby's own container", list(single)),
+            "every host has the VIP, so the container runtime's DNAT rule for local programs matches it",
+            "if such programs must reach the active host, add the nftables table from docs/reference/applications.md#published-ports",
+        );
     }
     if !others.is_empty() {
         report.note(

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use onemac_config::{ClusterConfig, Host, Mode, Protocol};
+use onemac_config::{ClusterConfig, Host, Mode, Note, PortRange, Protocol};
 
 use super::dnsmasq;
 use super::process::{self, Owner};
@@ -29,6 +29,8 @@ const EPHEMERAL: u16 = 32_768;
 /// Idle time that a UDP session must survive, in seconds. Tunnels send keepalives every 10 to 30 s, and one may be
 /// lost.
 const SESSION_PAUSE_S: u32 = 60;
+
+const MAX_LISTED_PORTS: usize = 20;
 
 /// A listening TCP or UDP socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,6 +75,53 @@ pub fn udp_server_ports(
         it.protocol == Protocol::Udp && it.accepts(vip) && is_server && service == setup::DEFAULT_SERVICE
     };
     read(agent).into_iter().filter(serves).map(|it| it.port).collect()
+}
+
+/// Lists the ports that have a listener on a VIP but no health check. A healthy host has such ports, so this is only a note.
+pub fn unchecked_ports(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Option<Note> {
+    let ports = find_unchecked(config, host, &read(agent));
+    let owners = process::owners(&ports.values().copied().collect());
+    let describe = |((port, protocol), inode): (&(u16, Protocol), &u64)| match owners.get(inode) {
+        Some(owner) => format!("{port}/{protocol} ({})", owner.program),
+        None => format!("{port}/{protocol}"),
+    };
+    let mut names: Vec<String> = ports.iter().take(MAX_LISTED_PORTS).map(describe).collect();
+    names.extend(
+        (ports.len() > MAX_LISTED_PORTS).then(|| format!("and {} more", ports.len() - MAX_LISTED_PORTS)),
+    );
+    (!ports.is_empty()).then(|| Note {
+        what: format!("these ports have a listener on the VIP but no health check: {}", names.join(", ")),
+        advice: "if clients use a port through the VIP, add it to a service that has a `check`; otherwise ignore this note".into(),
+    })
+}
+
+/// Returns the inode of one socket for each unchecked port.
+fn find_unchecked(
+    config: &ClusterConfig,
+    host: &Host,
+    listeners: &[Listener],
+) -> BTreeMap<(u16, Protocol), u64> {
+    let own = [
+        Some(host.gossip.port()),
+        Some(setup::probe_port(config)),
+        config.metrics.map(|it| it.listen.port()),
+    ];
+    let is_unchecked = |it: &&Listener| {
+        let is_server = it.protocol == Protocol::Tcp || it.port < EPHEMERAL && !ONE_WAY.contains(&it.port);
+        let lacks_check = |vip: &IpAddr| {
+            let service = config.service(setup::service_at(config, *vip, it.protocol, it.port));
+            // Services that are linked by `follows` move together.
+            let leader = service.and_then(|service| config.service(service.follows.as_deref()?));
+            service
+                .into_iter()
+                .chain(leader)
+                .all(|it| it.check.is_empty() && it.backends.is_none() && it.mode != Mode::Off)
+        };
+        is_server
+            && !own.contains(&Some(it.port))
+            && config.vips.iter().any(|vip| it.accepts(*vip) && lacks_check(vip))
+    };
+    listeners.iter().filter(is_unchecked).map(|it| ((it.port, it.protocol), it.inode)).collect()
 }
 
 /// Reads the listening sockets in the network namespace of the given process, or of the current process if `None`.
@@ -146,7 +195,10 @@ fn check_listeners(
             if service.is_some_and(elsewhere) {
                 continue;
             }
-            let is_named = service.is_some_and(|service| !service.ports.is_empty());
+            // A service for all ports does not say which servers are meant for VIP clients.
+            let is_listed =
+                |range: &PortRange| range.contains(*port) && *range != PortRange { first: 1, last: u16::MAX };
+            let is_named = service.is_some_and(|service| service.ports.iter().any(is_listed));
             let same: Vec<&Listener> =
                 here.iter().copied().filter(|it| it.address.is_ipv4() == vip.is_ipv4()).collect();
             if !here.iter().any(|listener| listener.accepts(*vip)) {
@@ -191,12 +243,12 @@ fn check_listeners(
             ports,
         })
         .collect();
-    let deaf = wild.iter().filter(|(_, it)| {
+    let wrong_source = wild.iter().filter(|(_, it)| {
         let owner = owners.get(&it.inode).filter(|owner| !PORT_HOLDERS.contains(&owner.program.as_str()));
         owner.is_some_and(|owner| owner.receives_destination == Some(false))
     });
-    let mut told = BTreeSet::new();
-    warnings.extend(deaf.filter(|(_, it)| told.insert(it.port)).map(|(vip, listener)| {
+    let mut reported = BTreeSet::new();
+    warnings.extend(wrong_source.filter(|(_, it)| reported.insert(it.port)).map(|(vip, listener)| {
         ServerFault::WrongSource { program: name(listener).into(), vip: *vip, port: listener.port }
     }));
     warnings
@@ -228,32 +280,37 @@ mod tests {
         warnings_about("openvpn", services, sockets, learns)
     }
 
+    fn config(services: &str) -> ClusterConfig {
+        let text = format!(
+            "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts:\n  - {{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}\n\
+             services: [{services}]\n"
+        );
+        onemac_config::parse("a.yaml", &text).unwrap()
+    }
+
+    fn listeners(sockets: &[(Protocol, &str, u16)]) -> Vec<Listener> {
+        let listener = |(&(protocol, address, port), inode): (&(Protocol, &str, u16), u64)| Listener {
+            protocol,
+            address: address.parse().unwrap(),
+            port,
+            inode,
+        };
+        sockets.iter().zip(1..).map(listener).collect()
+    }
+
     fn warnings_about(
         program: &str,
         services: &str,
         sockets: &[(Protocol, &str, u16)],
         learns: bool,
     ) -> Vec<String> {
-        let text = format!(
-            "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts:\n  - {{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}\n\
-             services: [{services}]\n"
-        );
-        let config = onemac_config::parse("a.yaml", &text).unwrap();
-        let sockets = sockets.iter().zip(1..);
-        let listeners: Vec<Listener> = sockets
-            .map(|((protocol, address, port), inode)| Listener {
-                protocol: *protocol,
-                address: address.parse().unwrap(),
-                port: *port,
-                inode,
-            })
-            .collect();
+        let (config, listeners) = (config(services), listeners(sockets));
         let owners = |inodes: &BTreeSet<u64>| {
             let owner = Owner { pid: 1, program: program.into(), receives_destination: Some(learns) };
             inodes.iter().map(|inode| (*inode, owner.clone())).collect()
         };
-        let said = check_listeners(&config, &config.hosts[0], &listeners, &owners);
-        said.into_iter().map(|warning| warning.text().what).collect()
+        let warnings = check_listeners(&config, &config.hosts[0], &listeners, &owners);
+        warnings.into_iter().map(|warning| warning.text().what).collect()
     }
 
     use Protocol::{Tcp, Udp};
@@ -274,10 +331,10 @@ mod tests {
         let sip = "{ name: sip, ports: [5060], protocols: [udp, tcp] }";
         let each = [(Udp, "127.0.0.1", 5060), (Udp, "192.0.2.11", 5060)];
         for services in [sip, ""] {
-            let said = warnings_for(services, &each, true);
+            let warnings = warnings_for(services, &each, true);
             assert!(
-                said[0].contains("127.0.0.1 and 192.0.2.11, port 5060/udp, but not on VIP 192.0.2.53"),
-                "{said:?}"
+                warnings[0].contains("127.0.0.1 and 192.0.2.11, port 5060/udp, but not on VIP 192.0.2.53"),
+                "{warnings:?}"
             );
         }
         assert_eq!(warnings_for(sip, &[(Tcp, "127.0.0.1", 5060)], true).len(), 1);
@@ -292,6 +349,28 @@ mod tests {
         }
         // The agent's own port is ignored.
         assert_eq!(warnings_for("", &[(Udp, "192.0.2.11", 7946), (Udp, "127.0.0.1", 7946)], true), [""; 0]);
+    }
+
+    #[test]
+    fn service_for_all_ports_ignores_servers_on_loopback() {
+        let all = "{ name: vi-1, ports: [1-65535], protocols: [tcp, udp] }";
+        assert_eq!(warnings_for(all, &[(Tcp, "127.0.0.1", 5432), (Udp, "127.0.0.1", 323)], true), [""; 0]);
+    }
+
+    #[test]
+    fn lists_ports_on_the_vip_without_a_check() {
+        let config = config("{ name: web, ports: [80], check: { type: tcp } }, { name: mail, ports: [25] }");
+        let sockets = [
+            (Tcp, "0.0.0.0", 80),
+            (Tcp, "::", 443),
+            (Tcp, "192.0.2.53", 25),
+            (Tcp, "127.0.0.1", 5432),
+            (Udp, "0.0.0.0", 53),
+            (Udp, "0.0.0.0", 68),
+            (Udp, "192.0.2.53", 7946),
+        ];
+        let ports = find_unchecked(&config, &config.hosts[0], &listeners(&sockets));
+        assert_eq!(Vec::from_iter(ports.into_keys()), [(25, Tcp), (53, Udp), (443, Tcp)]);
     }
 
     #[test]

@@ -1,28 +1,34 @@
 //! Implements `onemac doctor`, which checks this machine for all known problems.
 //!
 //! If an agent is running, it reports the agent's view and checks its environment. Before the first start, it runs the
-//! agent's startup checks. It never modifies the system.
+//! agent's startup checks and each health check. It changes nothing itself, and never runs a hook.
 
 mod cluster;
+mod commands;
 mod config;
 mod dnsmasq;
 mod firewall;
+mod keepalived;
 mod listeners;
 mod machine;
 mod process;
-mod roles;
+mod rehearsal;
 mod site;
 mod source_filter;
+mod unit;
 
-use std::path::Path;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 
 use nix::unistd::geteuid;
 use onemac_config::{ClusterConfig, Host};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
+pub use self::commands::find_program;
+pub use self::listeners::unchecked_ports;
 pub use self::site::Site;
-use crate::config::instance::names;
+use crate::config::instance::{Names, names};
 use crate::config::setup;
 use crate::control::client;
 use crate::control::messages::{Status, Warning};
@@ -61,12 +67,19 @@ pub struct Report {
     /// Age of the latest delivery probes, keyed by receiving host and then by sending host.
     #[serde(rename = "sees")]
     pub probe_ages: Map<String, Value>,
+    /// The VIPs of the running agent, which determine the IP versions that are probed.
+    #[serde(skip)]
+    pub vips: Vec<IpAddr>,
 }
 
 impl Report {
     fn add(&mut self, bad: bool, what: impl Into<String>, why: impl Into<String>, advice: impl Into<String>) {
         let (what, why, advice) = (what.into(), why.into(), advice.into());
-        self.findings.push(Finding { what, bad, why, advice, firewall: None });
+        let finding = Finding { what, bad, why, advice, firewall: None };
+        // Several hooks often run the same script.
+        if !self.findings.contains(&finding) {
+            self.findings.push(finding);
+        }
     }
 
     /// Records a check that passed. `why` explains why it matters.
@@ -120,17 +133,72 @@ pub struct Diagnosis {
 
 /// Checks this machine against a configuration that no agent is using yet.
 pub async fn check_before_start(file: &Path, host: Option<&str>) -> Result<Diagnosis> {
-    let config = setup::load_config(file)?;
-    let host = setup::pick_host(&config, host)?;
     let mut report = Report::default();
+    check_file(&mut report, file, &setup::load_config(file)?, host).await?;
+    Ok(Diagnosis { report, agent_missing: false })
+}
+
+async fn check_file(
+    report: &mut Report,
+    file: &Path,
+    config: &ClusterConfig,
+    host: Option<&str>,
+) -> Result<()> {
+    let host = setup::pick_host(config, host)?;
     report.good(
         format!("{} is a valid config file for cluster {}", file.display(), config.cluster),
         "the agent does not start with an invalid config file",
     );
-    let site = Site { file, config: &config, host, agent: None };
+    machine::check(report, None);
+    Site { file, config, host, agent: None }.check(report).await;
+    Ok(())
+}
+
+/// Reports that no agent is running, and checks whether the systemd unit could start one.
+async fn check_without_agent(run_dir: &Path, why: String) -> Report {
+    let mut report = Report::default();
+    let Names { unit, suffix, .. } = names();
+    let file = PathBuf::from(format!("/etc/onemac/{}.yaml", suffix.strip_prefix('-').unwrap_or("cluster")));
+    // An agent that is started by hand may use any file.
+    let is_unit = run_dir == Path::new("/run").join(unit);
+    let config = setup::load_config(&file);
+    let advice = match &config {
+        Ok(config) if keepalived::manages(&config.vips) => format!(
+            "nothing until the cutover, because keepalived manages the VIPs; `onemac doctor {}` rehearses it",
+            file.display()
+        ),
+        Err(_) if is_unit => format!("see the next problem, and then run `systemctl start {unit}`"),
+        _ => format!(
+            "run `systemctl start {unit}`; `onemac doctor FILE` shows what would prevent the agent from starting"
+        ),
+    };
+    report.bad("no agent is running on this host", why, advice);
+    let result = match config {
+        Ok(config) if is_unit => match check_file(&mut report, &file, &config, None).await {
+            Ok(()) => return report,
+            Err(error) => Err(error),
+        },
+        other => other.map(drop),
+    };
+    match result {
+        Ok(()) => {}
+        Err(_) if file.try_exists().is_ok_and(|exists| !exists) => report.add(
+            is_unit,
+            format!("the config file {} does not exist", file.display()),
+            "the systemd unit does not start without it",
+            "create a cluster with `onemac init`, enter an existing one with `onemac join`, or convert keepalived.conf \
+             with `onemac import`",
+        ),
+        Err(error) => report.add(
+            is_unit,
+            format!("the agent cannot start with {}", file.display()),
+            error.to_string(),
+            format!("correct the file, and test it with `onemac check {}`", file.display()),
+        ),
+    }
     machine::check(&mut report, None);
-    site.check(&mut report).await;
-    Ok(Diagnosis { report, agent_missing: false })
+    machine::check_kernel_features(&mut report);
+    report
 }
 
 /// Checks the agent that uses this run directory, and its environment.
@@ -139,18 +207,7 @@ pub async fn check_running_agent(run_dir: &Path) -> Result<Diagnosis> {
     let answer: Value = match client::get(run_dir, "/status").await {
         Ok(answer) => answer,
         Err(Failure::NoAgent(why)) => {
-            report.bad(
-                "no agent is running on this host",
-                why,
-                format!(
-                    "run `systemctl start {}`; `onemac doctor FILE` shows what would prevent the agent from \
-                     starting",
-                    names().unit
-                ),
-            );
-            machine::check(&mut report, None);
-            machine::check_kernel_features(&mut report);
-            return Ok(Diagnosis { report, agent_missing: true });
+            return Ok(Diagnosis { report: check_without_agent(run_dir, why).await, agent_missing: true });
         }
         Err(Failure::Failed(why)) => {
             let restart = format!("run `systemctl restart {}`", names().unit);
@@ -168,6 +225,7 @@ pub async fn check_running_agent(run_dir: &Path) -> Result<Diagnosis> {
              `onemac restart` upgrades it"
         )
     })?;
+    report.vips.clone_from(&status.vips);
     cluster::check(&mut report, &status);
     machine::check(&mut report, Some(&status));
     config::check_running_agent(&mut report, &status).await;

@@ -201,7 +201,7 @@ async fn checks_all_addresses_and_reports_first_failure() {
     assert_eq!(check_once(&CheckKind::Tcp, &target(vec![here])).await, Ok(()));
     let said =
         check_once(&CheckKind::Tcp, &target(vec![here, listens_not, neither])).await.unwrap_err().to_string();
-    assert_eq!(said, format!("127.0.0.2:{port}/tcp: connection refused (1 more failed)"));
+    assert_eq!(said, format!("127.0.0.2:{port}/tcp: connection refused (it also fails at 127.0.0.3)"));
     let said = check_once(&CheckKind::Tcp, &target(vec![])).await.unwrap_err().to_string();
     assert_eq!(said, "there is no address to check");
 }

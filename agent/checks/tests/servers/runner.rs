@@ -24,8 +24,8 @@ fn clock() -> Time {
 
 fn job(service: &str, kind: CheckKind, port: u16, interval_ms: u64, timeout_ms: u64) -> Job {
     let (interval, timeout) = (Duration::from_millis(interval_ms), Duration::from_millis(timeout_ms));
-    let check = Check { kind, port: None, interval, timeout, fall: 3, rise: 2, feedback: false, role: false };
-    Job { service: service.to_owned(), check, target: target(port, timeout) }
+    let check = Check { interval, timeout, ..Check::new(kind) };
+    Job { service: service.to_owned(), index: 0, check, target: target(port, timeout) }
 }
 
 async fn next(results: &mut Receiver<Outcome>) -> Outcome {
@@ -157,7 +157,7 @@ async fn waiting_for_sockets_does_not_count_towards_timeout() {
     let found = gather(&mut results, 31, 2).await;
     assert!(found["good"].iter().all(|outcome| outcome.result.is_ok()));
     let why = found["silent 0"][0].result.clone().unwrap_err();
-    assert!(why.ends_with("no response within 500 ms (63 more failed)"), "{why}");
+    assert!(why.ends_with("no response within 500 ms (it also fails at 63 other addresses)"), "{why}");
     // The limit is 256, but the server may not yet have noticed that some connections are closed.
     assert!(MOST.load(Ordering::SeqCst) <= 2 * 256, "{MOST:?} sockets at once");
 }

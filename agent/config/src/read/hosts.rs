@@ -82,6 +82,9 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
     read
 }
 
+/// The start of the text that `onemac import` writes in place of a gossip address that it does not know.
+pub const GOSSIP_PLACEHOLDER: &str = "ADDRESS-OF-";
+
 /// Reads an address and a port that other hosts can send to.
 fn socket(slot: &Slot<'_>, sink: &mut Sink) -> Option<SocketAddr> {
     let text = slot.text(sink)?;
@@ -97,6 +100,8 @@ fn socket(slot: &Slot<'_>, sink: &mut Sink) -> Option<SocketAddr> {
                 "the port is missing; did you mean `{}`?",
                 SocketAddr::new(address, GOSSIP_PORT)
             ));
+        } else if text.starts_with(GOSSIP_PLACEHOLDER) {
+            draft.hint("`onemac import` could not find this host's own IP address, so enter it here");
         } else if text
             .rsplit_once(':')
             .is_some_and(|(name, port)| looks_like_a_name(name) && port.parse::<u16>().is_ok())

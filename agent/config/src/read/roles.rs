@@ -36,7 +36,8 @@ fn hook(entry: &Slot<'_>, sink: &mut Sink) -> Option<RoleHook> {
     let command = fields.get("command").and_then(|slot| argv::read(slot, sink));
     let user = optional(fields.get("user"), None, |slot| user(slot, sink).map(Some));
     let timeout = optional(fields.get("timeout"), RoleHook::TIMEOUT, |slot| slot.duration(TIMEOUT, sink));
-    Some(RoleHook { when: when?, command: command?, user: user?, timeout: timeout? })
+    let repeat = optional(fields.get("repeat"), true, |slot| slot.boolean(sink));
+    Some(RoleHook { when: when?, command: command?, user: user?, timeout: timeout?, repeat: repeat? })
 }
 
 /// Reads a list whose order has no meaning, and sorts it.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::fields::Fields;
 use crate::keywords::{Affinity, AllFailed, Keyword, Mode, Portless, Protocol, Track};
 use crate::limits::{MAX_SERVICES, MAX_VIPS};
-use crate::model::{Check, PortRange, Service};
+use crate::model::{PortRange, Service};
 use crate::nearest::find_within_distance;
 use crate::problem::Sink;
 use crate::read::check::CheckOwner;
@@ -152,9 +152,9 @@ fn service(
     }
     let track = optional(fields.get("track"), Track::Auto, |slot| slot.keyword(sink));
     let whose = if is_default { CheckOwner::DefaultService } else { CheckOwner::Service };
-    let check = optional(fields.get("check"), None, |slot| check::read(slot, whose, sink).map(Some));
+    let check = optional(fields.get("check"), Vec::new(), |slot| check::read_all(slot, whose, sink));
     // A host that fails a role check must not serve, even if it is the last one.
-    let has_role_check = matches!(check, Some(Some(Check { role: true, .. })));
+    let has_role_check = check.iter().flatten().any(|check| check.role);
     let usual = if has_role_check { AllFailed::Silent } else { AllFailed::Serve };
     let all_failed = optional(fields.get("all_failed"), usual, |slot| slot.keyword(sink));
     let track_interfaces =

@@ -9,6 +9,7 @@ use onemac_config::{ClusterConfig, Service};
 use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
 
+use super::check::CheckState;
 use super::preempt_delay::PreemptDelays;
 use super::{AWAITING_PREEMPT_DELAY, HealthTracker, could_serve, healthy_input, unhealthy_input};
 use crate::core_config::DEFAULT_SERVICE;
@@ -93,11 +94,9 @@ impl HealthTracker {
     }
 
     pub(super) fn has_lost_uplink(&self, now: Time, service: &Service) -> bool {
-        let Some((check, checked)) = service.check.as_ref().zip(self.checked.get(&service.name)) else {
-            return false;
-        };
-        checked.health.is_failing()
-            && now.since(checked.health.since()) >= check.interval * UPLINK_GRACE_INTERVALS
+        self.checked.get(&service.name).into_iter().flatten().any(|CheckState { check, health, .. }| {
+            health.is_failing() && now.since(health.since()) >= check.interval * UPLINK_GRACE_INTERVALS
+        })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn config(services: &str) -> ClusterConfig {
+pub(super) fn config(services: &str) -> ClusterConfig {
     let text = format!(
         "{{ cluster: c, secret_file: s, vips: [192.0.2.53],
             hosts: [{{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }}], services: [{services}] }}"
@@ -10,13 +10,13 @@ fn config(services: &str) -> ClusterConfig {
     onemac_config::parse("", &text).unwrap()
 }
 
-fn tracker(services: &str) -> HealthTracker {
+pub(super) fn tracker(services: &str) -> HealthTracker {
     let mut healths = HealthTracker::default();
     healths.sync_checks(at(0), &config(services), None);
     healths
 }
 
-fn at(seconds: u64) -> Time {
+pub(super) fn at(seconds: u64) -> Time {
     Time::from_millis(seconds * 1000)
 }
 
@@ -30,7 +30,7 @@ fn failed_role_check_is_not_a_fault() {
         let mut healths = tracker(&format!(
             "{{ name: db, ports: [1], mode: single, check: {{ type: tcp, fall: 1, role: {role} }} }}"
         ));
-        healths.record_check_result(at(1), "db".into(), Err("refused".into()));
+        healths.record_check_result(at(1), ("db", 0), Err("refused".into()));
         let reason = healths.unhealthy_reason("db").unwrap();
         assert!(reason.ends_with("refused"));
         assert_eq!(crate::unhealthy::Unhealthy::decode(&reason).is_fault(), expected);
@@ -68,9 +68,9 @@ fn uplink_counts_as_lost_only_after_the_other_hosts_could_have_failed_too() {
     let (mut healths, config) = (tracker(services), config(services));
     let is_lost = |healths: &HealthTracker, now| healths.has_lost_uplink(at(now), &config.services[0]);
     assert!(!is_lost(&healths, 5), "the check has no result yet");
-    healths.record_check_result(at(5), "default".into(), Ok(()));
-    healths.record_check_result(at(6), "default".into(), Err("timeout".into()));
+    healths.record_check_result(at(5), ("default", 0), Ok(()));
+    healths.record_check_result(at(6), ("default", 0), Err("timeout".into()));
     assert_eq!([is_lost(&healths, 7), is_lost(&healths, 8)], [false, true]);
-    healths.record_check_result(at(9), "default".into(), Ok(()));
+    healths.record_check_result(at(9), ("default", 0), Ok(()));
     assert!(!is_lost(&healths, 9));
 }

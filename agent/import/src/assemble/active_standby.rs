@@ -39,7 +39,7 @@ pub(super) fn serve_on_master(
     (line, service): &mut Built,
     lost: &mut Vec<Note>,
 ) {
-    let Service { mode, hosts, preempt, preempt_delay, role_hooks, .. } = held(holding, hosts);
+    let Service { mode, hosts, preempt, preempt_delay, role_hooks, track, .. } = held(holding, hosts);
     // The hooks must run only once, however many services use the VIPs.
     service.role_hooks.extend(role_hooks);
     holding.hooks.clear();
@@ -55,11 +55,12 @@ pub(super) fn serve_on_master(
         backends.sorry.is_none() && backends.servers.iter().all(|server| server.port.is_none())
     };
     if let Some(backends) = service.backends.take_if(is_plain) {
-        service.check = backends.check;
+        (service.check, service.track) = (Vec::from_iter(backends.check), track);
     }
-    service.cut_connections = service.backends.is_none() && (service.check.is_some() || holding.is_tracked());
-    if service.backends.is_none() && service.check.is_none() {
-        (service.check, service.all_failed) = (holding.check.clone(), holding.all_failed);
+    service.cut_connections =
+        service.backends.is_none() && (!service.check.is_empty() || holding.is_tracked());
+    if service.backends.is_none() && service.check.is_empty() {
+        (service.check, service.all_failed) = (holding.checks.clone(), holding.all_failed);
         service.preempt_delay = preempt_delay;
     } else if preempt_delay.is_some() {
         let what = format_args!(
@@ -71,7 +72,7 @@ pub(super) fn serve_on_master(
     }
 }
 
-/// Applies a VIP group's check to the virtual servers on its VIPs, where it determines whether a host may act as
+/// Applies a VIP group's checks to the virtual servers on its VIPs, where they determine whether a host may act as
 /// director.
 pub(super) fn check_directors(
     holding: &VipGroup,
@@ -80,25 +81,22 @@ pub(super) fn check_directors(
     lost: &mut Vec<Note>,
 ) {
     for (_, service) in built.iter_mut().filter(|(_, service)| holding.covers(service, vips)) {
-        let check = holding.check.as_ref().filter(|check| service.check.as_ref() != Some(check));
+        let has_checks = holding.checks.iter().all(|check| service.check.contains(check));
         let agrees = service.all_failed == holding.all_failed;
         if agrees {
             service.track_interfaces.extend(holding.links.iter().cloned());
             service.track_interfaces.sort();
             service.track_interfaces.dedup();
         }
-        let why = if check.is_none() && (agrees || holding.links.is_empty()) {
+        let why = if has_checks && (agrees || holding.links.is_empty()) {
             continue;
-        } else if check.is_some() && service.check.is_some() {
-            "the service already has a `check`. Combine both tests in one command"
-        } else if check.is_some() && service.backends.as_ref().is_none_or(|backends| backends.check.is_none())
-        {
+        } else if !has_checks && service.backends.as_ref().is_some_and(|backends| backends.check.is_none()) {
             "a `check` only applies to the directors if the service also has a `backends.check`. Add both"
         } else if !agrees {
             "the directors and the real servers would need different `all_failed` settings. Choose one, and add a `check` or \
              `track_interfaces` to the service"
         } else {
-            service.check = check.cloned();
+            service.check.extend(holding.checks.iter().cloned());
             continue;
         };
         let what = format_args!(
@@ -127,7 +125,7 @@ pub(super) fn services(
 ) -> Vec<Built> {
     let Some(first) = holdings.first() else { return Vec::new() };
     let rules = |of: &VipGroup| {
-        (of.order.clone(), of.preempt, of.delay, of.check.clone(), of.links.clone(), of.all_failed)
+        (of.order.clone(), of.preempt, of.delay, of.checks.clone(), of.links.clone(), of.all_failed)
     };
     let merged =
         VipGroup { hooks: holdings.iter().flat_map(|it| it.hooks.clone()).collect(), ..first.clone() };
@@ -178,7 +176,9 @@ fn held(holding: &VipGroup, hosts: &[Host]) -> Service {
         hosts: order.map(|host| ServiceHost { name: host.name.clone(), weight: None }).collect(),
         preempt: holding.preempt,
         preempt_delay: holding.delay.map(|delay| delay.max(Duration::from_secs(1))),
-        check: holding.check.clone(),
+        // keepalived exempts nothing from conntrack, so the host's NAT rules apply to UDP too.
+        track: Track::Always,
+        check: holding.checks.clone(),
         track_interfaces: holding.links.clone(),
         role_hooks: holding.hooks.iter().map(|(_, hook)| hook.clone()).collect(),
         ..Service::default()

@@ -1,4 +1,4 @@
-//! Ensures that the generated config passes `onemac check`. Each part is valid on its own, but a source file may
+//! Ensures that the generated config passes `onemac check` once its placeholders are filled in. Each part is valid on its own, but a source file may
 //! contain invalid combinations, or values that the importers do not validate.
 
 use onemac_config::{Problem, parse};
@@ -13,10 +13,10 @@ pub(super) fn prune_until_valid(
     lost: &mut Vec<Note>,
 ) -> Result<String, ImportErrors> {
     loop {
-        let yaml = config.text();
+        let yaml = config.text_for_validation();
         let refused = match parse("the imported config", &yaml) {
             Ok(parsed) => match parsed.ineffective_keys().into_iter().next() {
-                None => return Ok(yaml),
+                None => return Ok(config.text()),
                 Some(without_effect) => {
                     let index =
                         without_effect.key.split(['[', ']']).nth(1).and_then(|index| index.parse().ok());

@@ -11,6 +11,7 @@ use onemac_config::{
     BytePattern, Check, CheckKind, ClientCertificate, Keyword, Method, Rcode, RecordType, TlsOptions,
 };
 
+use super::command::Purpose;
 use super::command::for_any_server;
 use super::syntax::Statement;
 use super::{Reader, number};
@@ -65,10 +66,7 @@ impl Reader<'_> {
             let Some(kind) = self.kind(check, &blocks, server) else { continue };
             let (interval, timeout, fall) = self.timing(check, &blocks, (*retries, *delay));
             let port = self.port(check, server).filter(|_| !matches!(kind, CheckKind::Exec { .. }));
-            found = Some((
-                check,
-                Check { kind, port, interval, timeout, fall, rise: 1, feedback: false, role: false },
-            ));
+            found = Some((check, Check { port, interval, timeout, fall, rise: 1, ..Check::new(kind) }));
         }
         found.map(|(_, check)| check)
     }
@@ -200,7 +198,9 @@ impl Reader<'_> {
             }
             _ => {
                 let path = check.get("misc_path").unwrap_or(check);
-                let command = self.command(path, path.value().unwrap_or_default(), "MISC_CHECK")?;
+                let command = self
+                    .command(path, path.value().unwrap_or_default(), "MISC_CHECK", Purpose::RealServerCheck)?
+                    .words;
                 let mut command = for_any_server(command, &server.address.to_string());
                 if let Some(dynamic) = check.get("misc_dynamic") {
                     let what = "`misc_dynamic`: every exit code except 1 still counts as healthy, but it no longer sets the weight. \

@@ -17,6 +17,11 @@ use crate::assemble::Source;
 use crate::lvs::Target;
 use crate::notes::{ImportErrors, Note};
 
+const SEPARATE_AGENTS: &str = "the VIPs of a sync group are on several interfaces, and each interface needs its own agent. Both agents \
+                               get the group's checks, links and notify scripts, so a fault moves both. Keep the `role_hooks` in only \
+                               one config, keep `preempt: true` so that both choose the same host, and run `onemac switchover` and \
+                               `onemac drain` for both";
+
 pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Source, ImportErrors> {
     let mut sources = nodes.iter_mut().map(|node| std::mem::take(&mut node.source));
     let mut source = sources.next().unwrap_or_default();
@@ -24,6 +29,7 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
     for other in sources {
         nodes::merge_notes(&mut source.lost, other.lost);
         nodes::merge_notes(&mut source.asked, other.asked);
+        nodes::merge_notes(&mut source.unknown, other.unknown);
         other_services.push(other.services);
     }
     let mut routers = nodes::virtual_routers(&nodes, &mut source.lost);
@@ -54,8 +60,11 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
         let holding = election::vip_group(router, addresses, nodes.len(), &mut source);
         source.vip_groups.extend(holding);
     }
+    if layout.spans_interfaces && !layout.has_two_sides {
+        source.lost.push(Note::general(SEPARATE_AGENTS));
+    }
     let instances: Vec<&Instance> = routers.iter().map(|router| &router[0].instance).collect();
-    gateway::decide(&instances, layout.has_two_sides, options.router, &mut source);
+    gateway::decide(&instances, layout.spans_interfaces, options.router, &mut source);
     Ok(source)
 }
 
@@ -67,7 +76,9 @@ struct Layout {
     is_explicit: bool,
     /// With NAT, the interfaces that have virtual servers; the others face the real servers.
     nat_outside: Vec<String>,
-    /// Whether these are the two sides of a router: a sync group spans several interfaces, and there are no virtual servers.
+    /// Whether VIPs on several interfaces belong together, and there are no virtual servers. That may be a router or a proxy.
+    spans_interfaces: bool,
+    /// Whether they are the two sides of a router, according to the operator.
     has_two_sides: bool,
 }
 
@@ -80,7 +91,8 @@ impl Layout {
         let grouped = instances.iter().filter(|it| it.group.is_some() || options.router == Some(true));
         let sides: HashSet<&String> =
             grouped.flat_map(|it| &it.vips).filter_map(|vip| vip.interface.as_ref()).collect();
-        let has_two_sides = source.services.is_empty() && sides.len() > 1 && options.router != Some(false);
+        let spans_interfaces = source.services.is_empty() && sides.len() > 1;
+        let has_two_sides = spans_interfaces && options.router == Some(true);
         // A router's clients are on the side with the private addresses.
         let inside =
             vips().find(|vip| has_two_sides && matches!(vip.address, IpAddr::V4(v4) if v4.is_private()));
@@ -93,6 +105,7 @@ impl Layout {
             default,
             is_explicit: options.interface.is_some(),
             nat_outside: if uses_nat { outside } else { Vec::new() },
+            spans_interfaces,
             has_two_sides,
         }
     }

@@ -6,12 +6,14 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::Duration;
 
-use onemac_config::AllFailed;
+use onemac_config::{AllFailed, Check};
 
+use super::command::{PER_HOST_ADVICE, shell_join};
 use super::notify;
-use super::tracking::{self, Tracker};
-use super::vrrp::Instance;
+use super::tracking::Tracker;
+use super::vrrp::{DEFAULT_PRIORITY, Instance};
 use crate::assemble::{Source, VipGroup};
 use crate::notes::Note;
 
@@ -53,7 +55,7 @@ pub(super) fn vip_group(
     }
     let preempt = if nodes == 1 { first.preempt } else { preempts(&ranked, source) };
     let trackers = trackers(&ranked, source);
-    for tracker in trackers.iter().filter(|tracker| tracker.weight > 0) {
+    for tracker in trackers.iter().filter(|tracker| tracker.weight > 0 && !tracker.controls_keepalived) {
         let Some(reason) = no_failover(tracker, &ranked, nodes) else { continue };
         let what = format_args!(
             "keepalived does not fail over when {} fails, because {reason}. onemac will fail over. If you do not want that, \
@@ -63,8 +65,12 @@ pub(super) fn vip_group(
         source.lost.push(Note::new(tracker.line, what));
     }
     let delay = preferred.preempt_delay.filter(|_| preempt);
-    let (links, tested): (Vec<Tracker>, Vec<Tracker>) =
-        trackers.iter().cloned().partition(Tracker::is_plain_link);
+    report_added_weights(trackers, source);
+    let master_down = master_down(&ranked, nodes);
+    source.general.tolerate_pause(master_down, first.line, &mut source.lost);
+    // `track_interfaces` reacts at once, whereas a weighted link may be down briefly. A director cannot always have a check.
+    let is_link = |it: &&Tracker| it.is_plain_link() && (it.weight == 0 || !source.services.is_empty());
+    let (links, tested): (Vec<&Tracker>, Vec<&Tracker>) = trackers.iter().partition(is_link);
     Some(VipGroup {
         line: first.line,
         name: first.name.clone(),
@@ -73,17 +79,60 @@ pub(super) fn vip_group(
         order,
         preempt,
         delay,
-        check: tracking::check(&tested, source),
-        links: links.into_iter().map(|link| link.name).collect::<BTreeSet<_>>().into_iter().collect(),
+        checks: checks(&tested, master_down, source),
+        links: links.into_iter().map(|link| link.name.clone()).collect::<BTreeSet<_>>().into_iter().collect(),
         hooks: notify::hooks(&ranked, trackers, source),
         all_failed: all_failed(trackers, delay.is_some(), source),
         unknown,
     })
 }
 
+/// Returns the longest time for which a backup waits before it takes over.
+fn master_down(ranked: &[&Candidate], nodes: usize) -> Duration {
+    let of = |Candidate { instance, .. }: &&Candidate| {
+        // A single file may be the master's, so the backup's priority has to be guessed.
+        let priority = if nodes == 1 { instance.priority.min(DEFAULT_PRIORITY) } else { instance.priority };
+        instance.adverts.master_down(priority)
+    };
+    ranked.iter().map(of).max().unwrap_or_default()
+}
+
+fn checks(trackers: &[&Tracker], master_down: Duration, source: &mut Source) -> Vec<Check> {
+    let check = |tracker: &&Tracker| {
+        let (check, fastest) = (tracker.check(master_down), tracker.check(Duration::ZERO));
+        if check.fall > fastest.fall {
+            let what = format_args!(
+                "`check`: {} gets `fall: {}`, because keepalived also waits for its advertisements before a `weight` moves the \
+                 VIPs. To fail over sooner, lower it to {}",
+                tracker.title(),
+                check.fall,
+                fastest.fall
+            );
+            source.add_placeholder_once(Note::new(tracker.line, what));
+        }
+        check
+    };
+    trackers.iter().map(check).collect()
+}
+
+/// keepalived ranks nodes by the sum of their weights, whereas a host is either healthy or not.
+fn report_added_weights(trackers: &[Tracker], source: &mut Source) {
+    let weighted: Vec<&Tracker> = trackers.iter().filter(|tracker| tracker.has_effective_weight()).collect();
+    let [_, second, ..] = weighted[..] else { return };
+    let titles: Vec<String> = weighted.iter().map(|tracker| tracker.title()).collect();
+    let what = format_args!(
+        "the weights of {} no longer add up: a host is healthy only if all of them pass. While one fails on every host, a \
+         failure of another moves nothing. If one tests something that the hosts share, such as a backend or an uplink, remove \
+         it from the service's `check`",
+        titles.join(" and ")
+    );
+    source.lost.push(Note::new(second.line, what));
+}
+
 /// Returns the priority while all trackers succeed, before keepalived clamps it to the valid range.
 fn total_priority(instance: &Instance) -> i32 {
-    let bonuses = instance.trackers.iter().filter(|tracker| tracker.is_bonus && !tracker.is_ignored);
+    let bonuses =
+        instance.trackers.iter().filter(|tracker| tracker.is_bonus && tracker.has_effective_weight());
     i32::from(instance.priority) + bonuses.map(|tracker| i32::from(tracker.weight)).sum::<i32>()
 }
 
@@ -94,7 +143,7 @@ fn healthy_priority(instance: &Instance) -> i32 {
 /// Returns a note about what cannot be determined from a single node's file. The only unambiguous case is the master of
 /// a pair without weighted trackers.
 fn needs_other_files(instance: &Instance, is_first: bool, hosts: usize) -> Option<Note> {
-    let weighted = instance.trackers.iter().find(|tracker| tracker.weight > 0 && !tracker.is_ignored);
+    let weighted = instance.trackers.iter().find(|tracker| tracker.has_effective_weight());
     let question = match weighted {
         Some(tracker) => format!("whether the weight of {} is enough to cause a failover", tracker.title()),
         None if instance.starts_as_master && hosts == 2 => return None,
@@ -145,12 +194,17 @@ fn trackers<'a>(ranked: &[&'a Candidate], source: &mut Source) -> &'a [Tracker] 
         instance.trackers.iter().map(|tracker| (tracker.command.clone(), tracker.weight == 0)).collect()
     };
     for other in instances().filter(|other| effects(other) != effects(chosen)) {
-        let titles: Vec<String> = chosen.trackers.iter().map(Tracker::title).collect();
+        let only_in = |of: &Instance, not: &Instance| {
+            let own =
+                of.trackers.iter().find(|it| !effects(not).contains(&(it.command.clone(), it.weight == 0)));
+            own.map_or("nothing".into(), |it| format!("{} (`{}`)", it.title(), shell_join(&it.command)))
+        };
         let what = format_args!(
-            "instance {}: the nodes track different scripts or interfaces, but all hosts run the same `check`. It tests {}, as \
-             the preferred node does. Make sure that it can succeed on every host",
+            "instance {}: the nodes track different scripts or interfaces: this one tracks {} where another tracks {}. All hosts \
+             run the same `check`, which was taken from the other node. Make sure that it can succeed on every host. {PER_HOST_ADVICE}",
             other.name,
-            titles.join(" and ")
+            only_in(other, chosen),
+            only_in(chosen, other)
         );
         source.lost.push(Note::new(other.line, what));
     }
@@ -160,8 +214,8 @@ fn trackers<'a>(ranked: &[&'a Candidate], source: &mut Source) -> &'a [Tracker] 
 /// The reason why a failure of this weighted tracker does not move the VIPs under keepalived, if there is one.
 fn no_failover(tracker: &Tracker, ranked: &[&Candidate], nodes: usize) -> Option<String> {
     const NO_PREEMPT: &str = "it has a `weight`, and with `nopreempt` a lower priority moves nothing";
-    if tracker.is_ignored {
-        return Some("it has a `weight`, which is not allowed in a sync group or at priority 255".into());
+    if let Some(reason) = tracker.ignored {
+        return Some(reason.into());
     }
     if nodes == 1 && ranked.iter().any(|candidate| !candidate.instance.preempt) {
         return Some(NO_PREEMPT.into());

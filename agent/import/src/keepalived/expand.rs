@@ -4,9 +4,10 @@
 //! next line. A line that starts with `@HOST` applies only to that host, and one with `@^HOST` to all others.
 //! `~SEQ(NAME, FIRST, STEP, LAST)` and `~LST(NAME, VALUE, …)` repeat the rest of their line.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
-use crate::notes::Note;
+use crate::limits::Usage;
+use crate::notes::{ImportErrors, Note};
 
 /// An expanded line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,18 +18,15 @@ pub(super) struct Line {
     pub(super) text: String,
 }
 
-/// Maximum number of lines that one line may expand to; keepalived's own manual has an example of 65,024.
-const LINES_MAX: usize = 100_000;
 /// Maximum length of an expanded line, in bytes.
 const LENGTH_MAX: usize = 1 << 14;
 /// Variables that keepalived predefines, whose values are not in the file.
 const PREDEFINED: [&str; 4] = ["${_PWD}", "${_INSTANCE}", "${_RANDOM", "${_ENV"];
 
-/// A variable and its value.
-struct Variable {
-    name: String,
-    lines: Vec<String>,
-}
+/// The lines that one line expands to. They are produced one at a time, so that a limit can stop the expansion.
+type Lines<'a> = Box<dyn Iterator<Item = String> + 'a>;
+/// The lines of each variable's value.
+type Variables = HashMap<String, Vec<String>>;
 
 /// Returns the hosts named in the file's conditions, in order of appearance.
 pub(super) fn hosts(text: &str) -> Vec<String> {
@@ -40,65 +38,80 @@ pub(super) fn hosts(text: &str) -> Vec<String> {
 }
 
 /// Expands a file as it would be on `host`, adding `offset` to the line numbers. Invalid lines are skipped with a note.
-pub(super) fn expand(text: &str, offset: usize, host: Option<&str>, notes: &mut Vec<Note>) -> Vec<Line> {
-    let mut defined = vec![fixed("_HASH", "#"), fixed("_BANG", "!")];
+pub(super) fn expand(
+    text: &str,
+    offset: usize,
+    host: Option<&str>,
+    notes: &mut Vec<Note>,
+    usage: &mut Usage,
+) -> Result<Vec<Line>, ImportErrors> {
+    let mut defined: Variables =
+        [("_HASH", "#"), ("_BANG", "!")].map(|(name, value)| (name.into(), vec![value.into()])).into();
     let mut out = Vec::new();
     let mut source = text.lines().enumerate().map(|(index, line)| (offset + index + 1, uncommented(line)));
     while let Some((number, text)) = source.next() {
+        usage.add_work(number, text.len())?;
         // This is a stack, so the next line to process is the last element.
         let mut waiting = vec![Line { number, text }];
-        let mut made = 0;
         while let Some(line) = waiting.pop() {
-            made += 1;
-            if made > LINES_MAX || line.text.len() > LENGTH_MAX {
-                notes.push(Note::new(
-                    number,
-                    "the parameters in this line expand without end. Replace them with their values",
-                ));
+            if line.text.len() > LENGTH_MAX {
+                let what = format_args!(
+                    "this line is skipped, because it is longer than {LENGTH_MAX} bytes or its parameters expand without end"
+                );
+                notes.push(Note::new(number, what));
                 break;
             }
-            if let Some((name, rest)) = condition(&line.text) {
+            let lines: Lines<'_> = if let Some((name, rest)) = condition(&line.text) {
                 let applies = name.strip_prefix('^').map_or(host == Some(name), |name| host != Some(name));
-                waiting.extend(applies.then(|| Line { number, text: rest.to_owned() }));
+                Box::new(applies.then(|| rest.to_owned()).into_iter())
             } else if let Some((name, first)) = parse_assignment(&line.text) {
-                let mut lines = vec![first.to_owned()];
-                while let Some(begun) = lines.last().and_then(|last| last.strip_suffix('\\')) {
-                    let begun = begun.trim_end().to_owned();
-                    lines.pop();
-                    lines.extend(Some(begun).filter(|begun| !begun.is_empty()));
-                    let Some((_, next)) = source.next() else { break };
-                    lines.push(next);
-                }
-                defined.retain(|known| known.name != name);
-                defined.push(Variable { name: name.to_owned(), lines });
+                defined.insert(name.to_owned(), value(first, source.by_ref().map(|(_, next)| next)));
+                continue;
             } else if line.text.starts_with("~SEQ") || line.text.starts_with("~LST") {
-                match repeated(&line) {
-                    Some(lines) => waiting.extend(lines.into_iter().rev()),
-                    None => notes.push(Note::new(
-                        number,
-                        format_args!(
-                            "`{}`: cannot parse this repetition. Write out its lines instead",
-                            line.text
-                        ),
-                    )),
-                }
-            } else if let Some(lines) = replaced(&line, &defined) {
-                waiting.extend(lines.into_iter().rev());
-            } else if !line.text.is_empty() {
+                repeated(&line.text).unwrap_or_else(|| {
+                    let what = format_args!(
+                        "`{}`: cannot parse this repetition. Write out its lines instead",
+                        line.text
+                    );
+                    notes.push(Note::new(number, what));
+                    Box::new(std::iter::empty())
+                })
+            } else if let Some(lines) = replaced(&line.text, &defined) {
+                lines
+            } else {
                 if let Some(name) = PREDEFINED.iter().find(|name| line.text.contains(**name)) {
                     let name = name.trim_start_matches("${").trim_end_matches('}');
                     let what = "its value is only known on the running node. Replace it with that value";
                     notes.push(Note::new(number, format_args!("`${name}`: {what}")));
                 }
-                out.push(line);
+                if !line.text.is_empty() {
+                    usage.add_line(number, line.text.len())?;
+                    out.push(line.clone());
+                }
+                continue;
+            };
+            let start = waiting.len();
+            for text in lines {
+                usage.add_work(number, text.len())?;
+                waiting.push(Line { number, text });
             }
+            waiting[start..].reverse();
         }
     }
-    out
+    Ok(out)
 }
 
-fn fixed(name: &str, value: &str) -> Variable {
-    Variable { name: name.to_owned(), lines: vec![value.to_owned()] }
+/// Returns the lines of a variable's value, which continues on the next line after a `\`.
+fn value(first: &str, mut following: impl Iterator<Item = String>) -> Vec<String> {
+    let mut lines = vec![first.to_owned()];
+    while let Some(begun) = lines.last().and_then(|last| last.strip_suffix('\\')) {
+        let begun = begun.trim_end().to_owned();
+        lines.pop();
+        lines.extend(Some(begun).filter(|begun| !begun.is_empty()));
+        let Some(next) = following.next() else { break };
+        lines.push(next);
+    }
+    lines
 }
 
 /// Strips surrounding whitespace and any comment, which starts with `#` or `!` outside double quotes.
@@ -144,51 +157,42 @@ fn is_name(text: &str) -> bool {
 
 /// Substitutes the first defined variable in a line and returns the resulting lines, or `None` if there is no such
 /// variable.
-fn replaced(line: &Line, defined: &[Variable]) -> Option<Vec<Line>> {
-    for (at, _) in line.text.match_indices('$') {
-        let rest = &line.text[at + 1..];
-        let (name, end) = match rest.strip_prefix('{') {
-            Some(inner) => {
-                let name = inner.split('}').next().unwrap_or_default();
-                (name, at + name.len() + 3)
-            }
-            None => {
-                let name = rest.split(char::is_whitespace).next().unwrap_or_default();
-                (name, at + name.len() + 1)
-            }
+fn replaced<'a>(line: &'a str, defined: &'a Variables) -> Option<Lines<'a>> {
+    line.match_indices('$').find_map(|(at, _)| {
+        let (before, rest) = (&line[..at], &line[at + 1..]);
+        let inner = rest.strip_prefix('{');
+        let text = inner.unwrap_or(rest);
+        let (name, after) =
+            text.split_at(text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len()));
+        let after = match inner {
+            Some(_) => after.strip_prefix('}')?,
+            None => Some(after).filter(|after| after.chars().next().is_none_or(char::is_whitespace))?,
         };
-        let Some(known) = defined.iter().find(|known| known.name == name) else { continue };
-        let (before, after) = (&line.text[..at], line.text.get(end..).unwrap_or_default());
-        let last = known.lines.len().saturating_sub(1);
-        let text = |(index, value): (usize, &String)| {
+        let values = defined.get(name)?;
+        let last = values.len().saturating_sub(1);
+        let text = move |index: usize| {
             let before = if index == 0 { before } else { "" };
+            let value = values.get(index).map_or("", String::as_str);
             format!("{before}{value}{}", if index == last { after } else { "" })
         };
-        let line = |text| Line { number: line.number, text };
-        if known.lines.is_empty() {
-            return Some(vec![line(format!("{before}{after}"))]);
-        }
-        return Some(known.lines.iter().enumerate().map(text).map(line).collect());
-    }
-    None
+        Some(Box::new((0..=last).map(text)) as Lines<'a>)
+    })
 }
 
 /// Expands a repetition. For each value, it emits a variable assignment followed by the rest of the line.
-fn repeated(line: &Line) -> Option<Vec<Line>> {
-    let (kind, rest) = line.text.split_once('(')?;
+fn repeated(line: &str) -> Option<Lines<'_>> {
+    let (kind, rest) = line.split_once('(')?;
     let (inner, rest) = rest.split_once(')')?;
-    let mut lines = Vec::new();
-    let mut push = |text| lines.push(Line { number: line.number, text });
+    let rest = rest.trim_start();
     if kind.trim_end() == "~LST" {
-        let groups = groups(inner);
-        let (names, values) = groups.split_first()?;
-        for values in values {
-            for (index, name) in names.iter().enumerate() {
-                push(format!("${name}={}", values.get(index).copied().unwrap_or_default()));
-            }
-            push(rest.trim_start().to_owned());
-        }
-        return Some(lines);
+        let mut groups = groups(inner).into_iter();
+        let names = groups.next()?;
+        return Some(Box::new(groups.flat_map(move |values| {
+            let values = values.into_iter().chain(std::iter::repeat(""));
+            let assignments =
+                names.clone().into_iter().zip(values).map(|(name, value)| format!("${name}={value}"));
+            assignments.chain([rest.to_owned()])
+        })));
     }
     let is_hex = kind.trim_end() == "~SEQx";
     let mut parts = inner.split(',').map(str::trim);
@@ -200,15 +204,13 @@ fn repeated(line: &Line) -> Option<Vec<Line>> {
         [first, step, last] => (first, step, last),
         _ => return None,
     };
-    if step == 0 || (last - first).signum() == -step.signum() || (last - first) / step > LINES_MAX as i64 {
+    if step == 0 || (last - first).signum() == -step.signum() {
         return None;
     }
-    for n in 0..=(last - first) / step {
+    Some(Box::new((0..=(last - first) / step).flat_map(move |n| {
         let value = first + n * step;
-        push(if is_hex { format!("${name}={value:x}") } else { format!("${name}={value}") });
-        push(rest.trim_start().to_owned());
-    }
-    Some(lines)
+        [if is_hex { format!("${name}={value:x}") } else { format!("${name}={value}") }, rest.to_owned()]
+    })))
 }
 
 fn number(text: &str) -> Option<i64> {
@@ -244,7 +246,7 @@ mod tests {
     /// Expands the text for the host `main` and prefixes each line with its number.
     fn lines(text: &str) -> Vec<String> {
         let mut notes = Vec::new();
-        let lines = expand(text, 0, Some("main"), &mut notes);
+        let lines = expand(text, 0, Some("main"), &mut notes, &mut Usage::default()).unwrap();
         assert_eq!(notes, []);
         lines.into_iter().map(|line| format!("{}:{}", line.number, line.text)).collect()
     }
@@ -291,12 +293,12 @@ mod tests {
     #[test]
     fn reports_infinite_expansion_and_predefined_variables() {
         for (text, word) in [
-            ("$A=${A}${A}\n${A}\n", "without end"),
+            ("$A=${A}, and a value that grows each time\n${A}\n", "without end"),
             ("~SEQ(A)\n", "repetition"),
             ("x ${_PWD}/a\n", "`$_PWD`"),
         ] {
             let mut notes = Vec::new();
-            expand(text, 0, None, &mut notes);
+            expand(text, 0, None, &mut notes, &mut Usage::default()).unwrap();
             assert!(notes.len() == 1 && notes[0].what.contains(word), "{text}: {notes:?}");
         }
     }

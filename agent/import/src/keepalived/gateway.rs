@@ -18,23 +18,26 @@ const NAMES: [&str; 7] = ["gw", "gateway", "router", "lan", "wan", "firewall", "
 /// Sets `router` in `source`. `answer` is the operator's choice from `--router` or `--no-router`.
 pub(super) fn decide(
     instances: &[&Instance],
-    has_two_sides: bool,
+    spans_interfaces: bool,
     answer: Option<bool>,
     source: &mut Source,
 ) {
-    source.general.router = answer.unwrap_or(has_two_sides);
+    source.general.router = answer == Some(true);
     if source.general.router {
         source.asked.push(Note::general(
             "`router`: every host needs IP forwarding, its own uplink address and, for NAT, a `masquerade` rule. If the VIPs \
              are not a default gateway, remove `router`, or import again with --no-router",
         ));
     }
-    if answer.is_some() || has_two_sides || source.vips.is_empty() {
+    if answer.is_some() || source.vips.is_empty() {
         return;
     }
     let served = |vip: &&Vip| source.vips.iter().any(|(_, address)| *address == vip.address);
     let mut instances = instances.iter().filter(|instance| instance.vips.iter().any(|vip| served(&vip)));
-    let sign = instances.find_map(|instance| Some((instance.line, sign_of_router(instance)?)));
+    let sign = instances.find_map(|instance| match instance.group.filter(|_| spans_interfaces) {
+        Some(line) => Some((line, "a sync group has VIPs on several interfaces".into())),
+        None => Some((instance.line, sign_of_router(instance)?)),
+    });
     match sign.filter(|_| source.services.is_empty()) {
         Some((line, sign)) => source.unknown.push(Note::new(
             line,

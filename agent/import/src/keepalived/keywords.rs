@@ -18,7 +18,7 @@ use Handling::{Irrelevant, Read, Unsupported};
 
 const EVENTS: &str = "not supported. Use `on_event`, which runs a command for every cluster event";
 const TRACKING_NOTE: &str = "not supported, so it will not cause a failover. Add an equivalent test to the service's `check`: \
-                       a command (`type: exec`) such as `pgrep -x NAME`";
+                       a command (`type: exec`) such as `grep -qx 0 FILE` for a tracked file";
 const NETWORK: &str =
     "onemac does not manage other addresses, routes or rules. Add them to every host's network configuration";
 const CHECK_SOURCE_NOTE: &str = "not supported: the kernel chooses the source of a health check. Make sure that the real server accepts checks \
@@ -34,10 +34,10 @@ const TABLE: &[(&str, Handling, &str)] = &[
     (
         "top",
         Read,
-        "global_defs vrrp_instance vrrp_sync_group virtual_server virtual_server_group vrrp_script",
+        "global_defs vrrp_instance vrrp_sync_group virtual_server virtual_server_group vrrp_script vrrp_track_process",
     ),
     // Notes are added for the statements that refer to these blocks instead.
-    ("top", Irrelevant, "vrrp_track_process vrrp_track_file track_file bfd_instance track_group"),
+    ("top", Irrelevant, "vrrp_track_file track_file bfd_instance track_group"),
     ("top", Irrelevant, "garp_group linkbeat_interfaces linkbeat_use_polling interface_up_down_delays"),
     ("top", Irrelevant, "instance use_pid_dir child_wait_time namespace_with_ipsets"),
     ("top", Unsupported(NETWORK), "static_ipaddress static_routes static_rules"),
@@ -52,7 +52,7 @@ const TABLE: &[(&str, Handling, &str)] = &[
     (
         "global_defs",
         Read,
-        "lvs_sync_daemon lvs_timeouts script_user enable_script_security default_interface vrrp_strict",
+        "lvs_sync_daemon lvs_timeouts script_user enable_script_security default_interface vrrp_strict vrrp_down_timer_adverts",
     ),
     (
         "global_defs",
@@ -171,7 +171,7 @@ const TABLE: &[(&str, Handling, &str)] = &[
         Irrelevant,
         "vrrp_garp_master_refresh_repeat vrrp_garp_lower_prio_delay vrrp_garp_lower_prio_repeat",
     ),
-    ("global_defs", Irrelevant, "vrrp_down_timer_adverts vrrp_garp_interval vrrp_gna_interval vrrp_min_garp"),
+    ("global_defs", Irrelevant, "vrrp_garp_interval vrrp_gna_interval vrrp_min_garp"),
     ("global_defs", Irrelevant, "vrrp_garp_extra_if vrrp_vmac_garp_intvl vrrp_lower_prio_no_advert"),
     ("global_defs", Irrelevant, "vrrp_higher_prio_send_advert vrrp_version vrrp_check_unicast_src"),
     ("global_defs", Irrelevant, "vrrp_skip_check_adv_addr vrrp_startup_delay vrrp_delay_after_boot"),
@@ -188,8 +188,8 @@ const TABLE: &[(&str, Handling, &str)] = &[
         Irrelevant,
         "group global_tracking sync_group_tracking_weight notify_priority_changes",
     ),
-    ("vrrp_sync_group", Read, "track_script track_interface"),
-    ("vrrp_sync_group", Unsupported(TRACKING_NOTE), "track_file track_process track_bfd"),
+    ("vrrp_sync_group", Read, "track_script track_interface track_process"),
+    ("vrrp_sync_group", Unsupported(TRACKING_NOTE), "track_file track_bfd"),
     ("vrrp_sync_group", Read, "notify notify_master notify_backup notify_fault notify_stop"),
     ("vrrp_sync_group", Unsupported(EVENTS), "smtp_alert"),
     (
@@ -199,8 +199,9 @@ const TABLE: &[(&str, Handling, &str)] = &[
     ),
     ("vrrp_instance", Read, "mcast_src_ip unicast_peer nopreempt preempt_delay track_script track_interface"),
     ("vrrp_instance", Read, "virtual_router_id lvs_sync_daemon_interface strict_mode"),
-    ("vrrp_instance", Unsupported(TRACKING_NOTE), "track_file track_process track_bfd"),
-    ("vrrp_instance", Unsupported(NETWORK), "virtual_routes virtual_rules vrf"),
+    ("vrrp_instance", Unsupported(TRACKING_NOTE), "track_file track_bfd"),
+    ("vrrp_instance", Read, "track_process virtual_routes virtual_rules advert_int down_timer_adverts"),
+    ("vrrp_instance", Unsupported(NETWORK), "vrf"),
     ("vrrp_instance", Read, "notify notify_master notify_backup notify_fault notify_stop"),
     (
         "vrrp_instance",
@@ -215,7 +216,7 @@ const TABLE: &[(&str, Handling, &str)] = &[
         Irrelevant,
         "check_unicast_src old_unicast_checksum native_ipv6 dont_track_primary mcast_dst_ip",
     ),
-    ("vrrp_instance", Irrelevant, "track_src_ip unicast_ttl version advert_int no_virtual_ipaddress"),
+    ("vrrp_instance", Irrelevant, "track_src_ip unicast_ttl version no_virtual_ipaddress"),
     (
         "vrrp_instance",
         Irrelevant,
@@ -223,13 +224,18 @@ const TABLE: &[(&str, Handling, &str)] = &[
     ),
     ("vrrp_instance", Irrelevant, "skip_check_adv_addr debug notify_priority_changes garp_master_delay"),
     ("vrrp_instance", Irrelevant, "garp_master_refresh garp_master_repeat garp_master_refresh_repeat"),
-    ("vrrp_instance", Irrelevant, "garp_lower_prio_delay garp_lower_prio_repeat down_timer_adverts"),
+    ("vrrp_instance", Irrelevant, "garp_lower_prio_delay garp_lower_prio_repeat"),
     ("vrrp_instance", Irrelevant, "timer_expired_backup thread_timer_expired garp_extra_if vmac_garp_intvl"),
     ("vrrp_instance", Irrelevant, "lower_prio_no_advert higher_prio_send_advert owner_ignore_adverts"),
     ("vrrp_instance", Irrelevant, "kernel_rx_buf_size authentication auth_hmac"),
     // A weight affects the election of the master, just as a failure does.
     ("vrrp_script", Read, "script interval timeout rise fall user weight"),
     ("vrrp_script", Irrelevant, "init_fail"),
+    (
+        "vrrp_track_process",
+        Read,
+        "process param_match full_command quorum quorum_max weight delay fork_delay terminate_delay",
+    ),
     (
         "virtual_server",
         Read,
@@ -305,14 +311,13 @@ mod tests {
     use super::*;
 
     /// Blocks that are reported or ignored as a whole, so their contents are never read.
-    const WHOLE: [&str; 12] = [
+    const WHOLE: [&str; 11] = [
         "SSL",
         "bfd_instance",
         "garp_group",
         "track_file",
         "track_group",
         "vrrp_track_file",
-        "vrrp_track_process",
         "authentication",
         "auth_hmac",
         "BFD_CHECK",

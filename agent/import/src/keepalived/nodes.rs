@@ -7,7 +7,9 @@ use super::election::Candidate;
 use super::vrrp::Instance;
 use super::{ConfigFile, expand, read_node};
 use crate::assemble::{Director, Source};
-use crate::notes::Note;
+use crate::limits::Usage;
+use crate::notes::{ImportErrors, Note};
+use crate::scripts::FindFile;
 
 /// Maximum number of hosts in a cluster.
 const MAX_NODES: usize = 256;
@@ -20,29 +22,30 @@ pub(super) struct Node {
 }
 
 /// Reads each file once for every host that it names, as keepalived would on that host.
-pub(super) fn read(files: &[ConfigFile<'_>]) -> Vec<Node> {
+pub(super) fn read(files: &[ConfigFile<'_>], find_file: Option<FindFile>) -> Result<Vec<Node>, ImportErrors> {
     let mut nodes: Vec<Node> = Vec::new();
-    let mut offset = 0;
+    let (mut offset, mut usage) = (0, Usage::default());
     for (index, file) in files.iter().enumerate() {
         let is_repeated = files[..index].iter().any(|earlier| earlier.text == file.text);
         let hosts = expand::hosts(file.text);
+        let mut read = |host: Option<&str>| read_node((file.text, offset), host, find_file, &mut usage);
         if hosts.is_empty() {
             let is_unique = files.iter().filter(|other| other.name == file.name).count() == 1;
             let name = file.name.filter(|_| is_unique && files.len() > 1);
-            nodes.push(Node { name: name.map(str::to_owned), ..read_node(file.text, offset, None) });
+            nodes.push(Node { name: name.map(str::to_owned), ..read(None)? });
         }
         for host in hosts.iter().take(MAX_NODES) {
             if !nodes.iter().any(|node| node.name.as_ref() == Some(host)) {
-                nodes.push(read_node(file.text, offset, Some(host)));
+                nodes.push(read(Some(host))?);
             }
         }
         // A shared file may name one node only, and describe its peer with `@^HOST` or with unconditional lines.
         if hosts.len() == 1 && nodes.len() == 1 && (files.len() == 1 || is_repeated) {
-            nodes.push(read_node(file.text, offset, None));
+            nodes.push(read(None)?);
         }
         offset += file.text.lines().count();
     }
-    nodes
+    Ok(nodes)
 }
 
 /// Appends another node's notes. A note that an earlier node already has is not repeated.

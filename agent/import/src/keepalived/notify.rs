@@ -3,6 +3,7 @@
 use onemac_config::{Role, RoleHook};
 
 use super::Reader;
+use super::command::{PER_HOST_ADVICE, Purpose, shell_join};
 use super::election::Candidate;
 use super::syntax::Statement;
 use super::tracking::Tracker;
@@ -17,9 +18,8 @@ const STATES: [(Role, &str, &str); 4] = [
     (Role::Stopped, "notify_stop", "STOP"),
 ];
 
-const SANDBOX: &str = "`role_hooks`: hooks run in the sandbox of onemac's systemd unit, where most of the file system is read-only, \
-                       /root and /home are hidden, /tmp is private and sudo does not work. A hook is killed after its `timeout`, \
-                       and its background processes when it exits, so start daemons with systemctl. Test each script there";
+const HOOKS: &str = "`role_hooks`: hooks run one at a time, and each is killed after its `timeout`. If a hook starts the server, add a \
+                     `check` with `active_only: true`, so that a crash causes a failover";
 const PRIORITY: &str = "`role_hooks`: every host passes the preferred node's configured priority to the `notify` script. Check \
                         whether the script uses its fourth argument";
 
@@ -39,9 +39,9 @@ impl Reader<'_> {
     pub(super) fn notify_scripts(&mut self, block: &Statement) -> Vec<Script> {
         let mut scripts = Vec::new();
         for (role, keyword, _) in STATES {
-            scripts.extend(block.get(keyword).and_then(|statement| self.notify_script(statement, role)));
+            scripts.extend(self.notify_script(block, keyword, role));
         }
-        let Some(general) = block.get("notify").and_then(|it| self.notify_script(it, Role::Active)) else {
+        let Some(general) = self.notify_script(block, "notify", Role::Active) else {
             return scripts;
         };
         let (kind, priority) = match block.keyword() {
@@ -58,9 +58,21 @@ impl Reader<'_> {
         scripts
     }
 
-    /// Reads `KEYWORD COMMAND [USER [GROUP]]`.
-    fn notify_script(&mut self, statement: &Statement, role: Role) -> Option<Script> {
-        let command = self.command(statement, statement.value().unwrap_or_default(), statement.keyword())?;
+    /// Reads `KEYWORD COMMAND [USER [GROUP]]`. Unlike with other settings, the first occurrence counts.
+    fn notify_script(&mut self, block: &Statement, keyword: &str, role: Role) -> Option<Script> {
+        let mut statements = block.all(keyword);
+        let statement = statements.next()?;
+        if let Some(ignored) = statements.next() {
+            let what = format_args!(
+                "keepalived runs only the first `{keyword}` of a block, so `{}` was not imported. If it should run too, add it to \
+                 `role_hooks`",
+                ignored.value().unwrap_or_default()
+            );
+            self.add_placeholder_once(Note::new(ignored.line, what));
+        }
+        let command = self
+            .command(statement, statement.value().unwrap_or_default(), keyword, Purpose::Notification)?
+            .words;
         let user = statement.word(2).map_or_else(|| self.user(None), str::to_owned);
         if let Some(group) = statement.word(3).filter(|group| *group != user) {
             let what =
@@ -85,14 +97,22 @@ pub(super) fn hooks(
     if let Some(other) =
         instances.find(|other| !other.scripts.iter().map(effect).eq(chosen.scripts.iter().map(effect)))
     {
+        let only_in = |of: &[Script], not: &[Script]| {
+            let own = of.iter().find(|script| !not.iter().any(|it| effect(it) == effect(script)));
+            own.map_or("nothing".into(), |script| {
+                format!("`{}` as {}", shell_join(&script.command), script.user)
+            })
+        };
         let what = format_args!(
-            "instance {}: the nodes have different notify scripts, but all hosts run the same `role_hooks`. Make sure that the \
-             imported ones work on every host",
-            other.name
+            "instance {}: the nodes have different notify scripts: this one runs {} where another runs {}. All hosts run the same \
+             `role_hooks`, which were taken from the other node. {PER_HOST_ADVICE}",
+            other.name,
+            only_in(&other.scripts, &chosen.scripts),
+            only_in(&chosen.scripts, &other.scripts)
         );
         source.lost.push(Note::new(other.line, what));
     }
-    source.add_placeholder_once(Note::general(SANDBOX));
+    source.add_placeholder_once(Note::general(HOOKS));
     if chosen.scripts.iter().any(|script| script.is_general) {
         source.add_placeholder_once(Note::general(PRIORITY));
     }
@@ -116,7 +136,9 @@ pub(super) fn hooks(
             role => vec![role],
         };
         let (command, user) = (script.command.clone(), Some(script.user.clone()));
-        Some((script.line, RoleHook { when, command, user, timeout: RoleHook::TIMEOUT }))
+        // A backup whose weighted tracker fails or recovers stays a backup, and runs no script.
+        let repeat = when.len() == 1;
+        Some((script.line, RoleHook { when, command, user, timeout: RoleHook::TIMEOUT, repeat }))
     };
     chosen.scripts.iter().filter_map(hook).collect()
 }

@@ -1,7 +1,8 @@
 //! Parses the syntax of keepalived.conf. A statement is a line of words, optionally followed by a block in braces.
 
 use super::expand::Line;
-use crate::notes::Note;
+use crate::limits::{self, MAX_BLOCK_DEPTH};
+use crate::notes::{ImportErrors, Note};
 
 /// A statement with its block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -59,27 +60,29 @@ const QUOTED: [&str; 10] = [
 ];
 
 /// Parses a file into statements. An unbalanced brace or quote gets a note, and parsing continues.
-pub(super) fn parse(lines: Vec<Line>, notes: &mut Vec<Note>) -> Vec<Statement> {
+pub(super) fn parse(lines: Vec<Line>, notes: &mut Vec<Note>) -> Result<Vec<Statement>, ImportErrors> {
     // The open blocks, outermost first. The first entry represents the file itself.
     let mut open = vec![Statement::default()];
     for Line { number, text } in lines {
         let mut statement = Statement { line: number, ..Statement::default() };
-        let mut tell = |what: String| notes.push(Note::new(number, what));
+        let mut report = |what: String| notes.push(Note::new(number, what));
         let (tokens, fault) = tokens(&text);
         if let Some(fault) = fault {
-            tell(format!("`{text}`: {fault}"));
+            report(format!("`{text}`: {fault}"));
         }
         for token in tokens {
             match token {
                 Token::Word(word) => statement.words.push(word),
                 Token::Open => {
+                    let reason = || format!("blocks are nested more than {MAX_BLOCK_DEPTH} levels deep");
+                    limits::ensure(open.len() <= MAX_BLOCK_DEPTH, number, reason)?;
                     let owner = if statement.words.is_empty() {
                         last(&mut open)
                     } else {
                         Some(std::mem::take(&mut statement))
                     };
                     let owner = owner.unwrap_or_else(|| {
-                        tell("this `{` has no keyword before it, so its block is skipped".into());
+                        report("this `{` has no keyword before it, so its block is skipped".into());
                         Statement { line: number, ..Statement::default() }
                     });
                     open.push(owner);
@@ -89,7 +92,7 @@ pub(super) fn parse(lines: Vec<Line>, notes: &mut Vec<Note>) -> Vec<Statement> {
                     finish(&mut open, std::mem::take(&mut statement));
                     statement.line = number;
                     if open.len() == 1 {
-                        tell("this `}` has no matching `{` and is skipped".into());
+                        report("this `}` has no matching `{` and is skipped".into());
                     } else if let Some(closed) = open.pop() {
                         finish(&mut open, closed);
                     }
@@ -105,7 +108,7 @@ pub(super) fn parse(lines: Vec<Line>, notes: &mut Vec<Note>) -> Vec<Statement> {
         notes.push(Note::new(unclosed.line, what));
         finish(&mut open, unclosed);
     }
-    open.pop().map(|file| file.block).unwrap_or_default()
+    Ok(open.pop().map(|file| file.block).unwrap_or_default())
 }
 
 fn finish(open: &mut [Statement], statement: Statement) {
@@ -172,7 +175,8 @@ mod tests {
     use super::*;
 
     fn parse(text: &str, notes: &mut Vec<Note>) -> Vec<Statement> {
-        super::parse(super::super::expand::expand(text, 0, None, notes), notes)
+        let lines = super::super::expand::expand(text, 0, None, notes, &mut Default::default());
+        super::parse(lines.unwrap(), notes).unwrap()
     }
 
     fn shape(statements: &[Statement]) -> String {

@@ -1,23 +1,27 @@
-//! Converts `track_script` and `track_interface` into the health check and the tracked interfaces of a service.
+//! Converts `track_script`, `track_process` and `track_interface` into the health checks and the tracked interfaces of a service.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use onemac_config::{Check, CheckKind};
 
-use super::command::{negate, shell_join};
+use super::command::{Purpose, negate};
 use super::syntax::Statement;
 use super::vrrp::members;
 use super::{Reader, number, word_after};
-use crate::assemble::{Source, is_valid_interface};
-use crate::notes::Note;
+use crate::assemble::is_valid_interface;
 
+/// Maximum number of entries that are read from a list of trackers.
+const MAX_TRACKERS: usize = 64;
 /// Maximum check interval, in seconds.
 const INTERVAL_MAX: f64 = 3600.0;
-/// Timing of a check that only tests links.
-const LINK_TIMING: Timing =
+/// Maximum of `fall` and `rise`.
+pub(super) const COUNT_MAX: u8 = 100;
+/// Timing of a check for something that keepalived is notified of, and that onemac has to poll.
+pub(super) const POLLING: Timing =
     Timing { interval: Duration::from_secs(1), timeout: Duration::from_secs(1), fall: 1, rise: 1 };
 
-/// A script or an interface that an instance tracks.
+/// A script, process or interface that an instance tracks.
 #[derive(Clone)]
 pub(super) struct Tracker {
     pub(super) line: usize,
@@ -29,22 +33,25 @@ pub(super) struct Tracker {
     pub(super) weight: u8,
     /// Whether the weight is added on success, rather than subtracted on failure.
     pub(super) is_bonus: bool,
-    /// keepalived discards this tracker, because it has a weight in a sync group or at priority 255.
-    pub(super) is_ignored: bool,
+    /// Why a failure of this weighted tracker has no effect under keepalived, if it has none.
+    pub(super) ignored: Option<&'static str>,
+    /// Whether the script causes a failover by stopping keepalived, whatever its weight is.
+    pub(super) controls_keepalived: bool,
 }
 
 #[derive(Clone)]
 pub(super) enum Kind {
     Script { user: String, timing: Timing },
+    Process { timing: Timing },
     Interface,
 }
 
 #[derive(Clone, Copy)]
 pub(super) struct Timing {
-    interval: Duration,
-    timeout: Duration,
-    fall: u8,
-    rise: u8,
+    pub(super) interval: Duration,
+    pub(super) timeout: Duration,
+    pub(super) fall: u8,
+    pub(super) rise: u8,
 }
 
 impl Tracker {
@@ -52,6 +59,7 @@ impl Tracker {
     pub(super) fn title(&self) -> String {
         match self.kind {
             Kind::Script { .. } => format!("script {}", self.name),
+            Kind::Process { .. } => format!("process {}", self.name),
             Kind::Interface => format!("interface {}", self.name),
         }
     }
@@ -59,6 +67,36 @@ impl Tracker {
     /// Whether `track_interfaces` can express this tracker. It cannot express `reverse`, and does not accept every name.
     pub(super) fn is_plain_link(&self) -> bool {
         self.command == interface(self.line, &self.name).command && is_valid_interface(&self.name)
+    }
+
+    /// Whether a failure changes the node's priority under keepalived.
+    pub(super) fn has_effective_weight(&self) -> bool {
+        self.weight > 0 && self.ignored.is_none()
+    }
+
+    /// Converts the tracker into a check. `master_down` is how long a backup waits before it takes over.
+    ///
+    /// A lower priority moves nothing until that time has passed, and a recovery before then restores the priority. `fall`
+    /// is raised until a failure that is short enough for that leaves the check healthy.
+    pub(super) fn check(&self, master_down: Duration) -> Check {
+        let (user, Timing { interval, timeout, mut fall, rise }) = match &self.kind {
+            Kind::Script { user, timing } => (Some(user.clone()), *timing),
+            // Only root sees every process if /proc is mounted with hidepid.
+            Kind::Process { timing } => (Some("root".into()), *timing),
+            Kind::Interface => (None, POLLING),
+        };
+        if self.weight > 0 && !self.controls_keepalived {
+            let runs =
+                u8::try_from(master_down.as_millis().div_ceil(interval.as_millis())).unwrap_or(u8::MAX);
+            fall = fall.saturating_add(runs.saturating_sub(rise)).min(COUNT_MAX);
+        }
+        Check {
+            interval,
+            timeout,
+            fall,
+            rise,
+            ..Check::new(CheckKind::Exec { command: self.command.clone(), user })
+        }
     }
 }
 
@@ -86,22 +124,35 @@ impl<'a> Reader<'a> {
         is_owner: bool,
     ) -> Vec<Tracker> {
         let instances = self.failing_together(instance, group);
-        let group_drops_weights = group.is_some_and(|group| {
-            group.get("sync_group_tracking_weight").or_else(|| group.get("global_tracking")).is_none()
+        let keeps_weights = group.is_none_or(|group| {
+            group.get("sync_group_tracking_weight").or_else(|| group.get("global_tracking")).is_some()
         });
-        let entries = |keyword: &'static str| {
-            instances
-                .iter()
-                .chain(&group)
-                .flat_map(move |block| block.all(keyword))
-                .flat_map(|list| &list.block)
-        };
-        let mut trackers: Vec<Tracker> =
-            entries("track_script").filter_map(|entry| self.script(entry)).collect();
-        for entry in entries("track_interface") {
-            let tracker = self.weighted(interface(entry.line, entry.keyword()), entry, None);
-            trackers
-                .push(Tracker { weight: if group_drops_weights { 0 } else { tracker.weight }, ..tracker });
+        // These rules follow `vrrp_complete_instance` and `sync_group_tracking_init` in keepalived's vrrp.c.
+        let of_members: Vec<Vec<Tracker>> =
+            instances.iter().map(|block| self.listed_trackers(block)).collect();
+        let mut trackers = group.map(|group| self.listed_trackers(group)).unwrap_or_default();
+        for tracker in trackers.iter_mut().filter(|_| is_owner) {
+            tracker.weight = 0;
+        }
+        for mut tracker in of_members.iter().flatten().cloned() {
+            let has_it =
+                |member: &Vec<Tracker>| member.iter().any(|it| it.name == tracker.name && it.weight > 0);
+            tracker.ignored = match tracker.kind {
+                _ if tracker.weight == 0 => None,
+                Kind::Interface if !keeps_weights => {
+                    tracker.weight = 0;
+                    None
+                }
+                Kind::Script { .. } if !keeps_weights => Some(
+                    "it has a `weight`, which is not allowed in a sync group's members without `sync_group_tracking_weight`",
+                ),
+                _ if is_owner => Some("it has a `weight`, which is not allowed at priority 255"),
+                _ if !of_members.iter().all(has_it) => Some(
+                    "its `weight` does not apply to all members of the sync group, and they only move together",
+                ),
+                _ => None,
+            };
+            trackers.push(tracker);
         }
         // An instance also tracks its own interface. A director notices a dead link to its real servers through their checks.
         for block in instances
@@ -110,12 +161,41 @@ impl<'a> Reader<'a> {
         {
             trackers.extend(self.interface_of(block).map(|name| interface(block.line, &name)));
         }
-        let mut titles = std::collections::HashSet::new();
+        trackers.sort_by_key(|tracker| tracker.ignored.is_some());
+        let mut titles = HashSet::new();
         trackers.retain(|tracker| titles.insert(tracker.title()));
-        for tracker in &mut trackers {
-            tracker.is_ignored = tracker.weight > 0 && (is_owner || group_drops_weights);
+        trackers
+    }
+
+    /// Reads the trackers that an instance or a sync group lists itself.
+    fn listed_trackers(&mut self, block: &Statement) -> Vec<Tracker> {
+        let mut trackers = Vec::new();
+        for keyword in ["track_script", "track_process", "track_interface"] {
+            let mut names = HashSet::new();
+            let mut entries =
+                block.all(keyword).flat_map(|list| &list.block).filter(|it| names.insert(it.keyword()));
+            for entry in entries.by_ref().take(MAX_TRACKERS) {
+                trackers.extend(match keyword {
+                    "track_script" => self.script(entry),
+                    "track_process" => self.process(entry),
+                    _ => Some(self.weighted(interface(entry.line, entry.keyword()), entry, None)),
+                });
+            }
+            if let Some(entry) = entries.next() {
+                self.report_unsupported(
+                    entry,
+                    format_args!("`{keyword}`: the entries after the first {MAX_TRACKERS} are skipped"),
+                );
+            }
         }
         trackers
+    }
+
+    /// Reviews a block that many instances may refer to, but only once.
+    pub(super) fn review_once(&mut self, block: &Statement) {
+        if self.reviewed.insert(block.line) {
+            self.review(&[block.keyword()], block);
+        }
     }
 
     /// Reads an entry of `track_script` together with its `vrrp_script`.
@@ -132,17 +212,28 @@ impl<'a> Reader<'a> {
             let what = "keepalived reads only one script per line. Move it to a line of its own";
             self.report_unsupported(entry, format_args!("`{more}` is ignored: {what}"));
         }
-        self.review(&["vrrp_script"], script);
+        self.review_once(script);
         let path = script.get("script");
         let text = path.and_then(Statement::value).unwrap_or_default();
-        let command = self.command(path.unwrap_or(script), text, &format!("script {name}"))?;
+        let command =
+            self.command(path.unwrap_or(script), text, &format!("script {name}"), Purpose::Tracker)?;
         let kind = Kind::Script { timing: self.script_timing(script), user: self.user(script.get("user")) };
-        let tracker = Tracker { kind, command, ..interface(entry.line, name) };
+        let tracker = Tracker {
+            kind,
+            command: command.words,
+            controls_keepalived: command.controls_keepalived,
+            ..interface(entry.line, name)
+        };
         Some(self.weighted(tracker, entry, script.get("weight")))
     }
 
     /// Applies `weight N [reverse]` from the entry, or else from the script's own `weight` line.
-    fn weighted(&mut self, mut tracker: Tracker, entry: &Statement, default: Option<&Statement>) -> Tracker {
+    pub(super) fn weighted(
+        &mut self,
+        mut tracker: Tracker,
+        entry: &Statement,
+        default: Option<&Statement>,
+    ) -> Tracker {
         let weight = word_after(entry, "weight").or_else(|| default?.value()).and_then(|text| {
             let weight = text.parse::<i16>().ok().filter(|weight| (-254..=254).contains(weight));
             self.read(
@@ -154,7 +245,7 @@ impl<'a> Reader<'a> {
         let is_reversed = entry.word(3).or_else(|| default?.word(2)) == Some("reverse");
         if is_reversed {
             tracker.command = negate(&tracker.command);
-            if let Kind::Script { timing, .. } = &mut tracker.kind {
+            if let Kind::Script { timing, .. } | Kind::Process { timing } = &mut tracker.kind {
                 (timing.fall, timing.rise) = (timing.rise, timing.fall);
             }
         }
@@ -179,7 +270,8 @@ impl<'a> Reader<'a> {
         let timeout = seconds("timeout", interval).clamp(0.01, INTERVAL_MAX);
         let mut count = |keyword: &str| {
             let statement = script.get(keyword)?;
-            self.read(statement, number::<u8>(statement.value(), keyword)).map(|count| count.clamp(1, 100))
+            self.read(statement, number::<u8>(statement.value(), keyword))
+                .map(|count| count.clamp(1, COUNT_MAX))
         };
         let (fall, rise) = (count("fall").unwrap_or(1), count("rise").unwrap_or(1));
         self.note_stretched_interval(script, interval, timeout);
@@ -189,7 +281,7 @@ impl<'a> Reader<'a> {
 }
 
 /// Tracks the link state. keepalived requires IFF_RUNNING, which the kernel sets in these two operational states.
-fn interface(line: usize, name: &str) -> Tracker {
+pub(super) fn interface(line: usize, name: &str) -> Tracker {
     let path = format!("/sys/class/net/{name}/operstate");
     let command = ["/bin/grep", "-qx", "-e", "up", "-e", "unknown", &path].map(String::from).to_vec();
     Tracker {
@@ -199,60 +291,7 @@ fn interface(line: usize, name: &str) -> Tracker {
         command,
         weight: 0,
         is_bonus: false,
-        is_ignored: false,
+        ignored: None,
+        controls_keepalived: false,
     }
-}
-
-/// Combines the trackers into one check that fails if any of them fails, because a service can only have one check.
-pub(super) fn check(trackers: &[Tracker], source: &mut Source) -> Option<Check> {
-    let mut shared: Option<(&String, Timing)> = None;
-    for tracker in trackers {
-        let Kind::Script { user, timing } = &tracker.kind else { continue };
-        let Some((first_user, all)) = &mut shared else {
-            shared = Some((user, *timing));
-            continue;
-        };
-        let name = &tracker.name;
-        if user != *first_user {
-            let what = format_args!(
-                "script {name} will run as {first_user} instead of {user}, because a service has only one `check`. Make sure \
-                 that {first_user} can run it"
-            );
-            source.lost.push(Note::new(tracker.line, what));
-        }
-        if (all.interval, all.fall, all.rise) != (timing.interval, timing.fall, timing.rise) {
-            let what = format_args!(
-                "`check`: script {name} shares one check with other scripts, which uses the highest `interval`, `fall` and \
-                 `rise` among them. Lower these to detect failures as quickly as before"
-            );
-            source.add_placeholder_once(Note::new(tracker.line, what));
-        }
-        // The scripts run one after the other, so their timeouts add up.
-        all.interval = all.interval.max(timing.interval);
-        all.timeout = (all.timeout + timing.timeout).min(all.interval);
-        (all.fall, all.rise) = (all.fall.max(timing.fall), all.rise.max(timing.rise));
-    }
-    let Timing { interval, timeout, fall, rise } = shared.map_or(LINK_TIMING, |(_, timing)| timing);
-    let delay = interval * fall.into();
-    for link in
-        trackers.iter().filter(|it| matches!(it.kind, Kind::Interface) && delay > LINK_TIMING.interval)
-    {
-        let what = format_args!(
-            "`check`: the link state of {} is tested together with the scripts, so a link failure takes up to {} s to detect. \
-             Lower `interval` and `fall` if that is too slow",
-            link.name,
-            delay.as_secs_f64()
-        );
-        source.add_placeholder_once(Note::new(link.line, what));
-    }
-    let command = match trackers {
-        [] => return None,
-        [only] => only.command.clone(),
-        several => {
-            let parts: Vec<String> = several.iter().map(|tracker| shell_join(&tracker.command)).collect();
-            vec!["/bin/sh".into(), "-c".into(), parts.join(" && ")]
-        }
-    };
-    let kind = CheckKind::Exec { command, user: shared.map(|(user, _)| user.clone()) };
-    Some(Check { kind, port: None, interval, timeout, fall, rise, feedback: false, role: false })
 }

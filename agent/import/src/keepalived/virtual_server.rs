@@ -52,7 +52,9 @@ impl Reader<'_> {
         service.inhibit_on_failure =
             block.all("real_server").any(inhibits) || checks.iter().all(|(_, check)| check.is_none());
         let targets = self.targets(block, protocol);
-        if targets.is_empty() {
+        if targets.is_empty()
+            || !self.usage.add_servers(targets.len().saturating_mul(service.servers.len().max(1)))
+        {
             return;
         }
         if protocol.is_none() && targets.iter().any(|target| matches!(target, Target::Address { .. })) {
@@ -209,7 +211,11 @@ impl Reader<'_> {
         let mut targets = Vec::new();
         for entry in &group.block {
             let read = target(&entry.words, protocol, ipv6);
-            targets.extend(self.read(entry, read).unwrap_or_default());
+            let more = self.read(entry, read).unwrap_or_default();
+            if !self.usage.add_servers(more.len().max(1)) {
+                break;
+            }
+            targets.extend(more);
         }
         targets
     }

@@ -11,7 +11,7 @@ use super::syntax::Statement;
 use super::tracking::Tracker;
 use super::{Reader, is_off, number, word_after};
 
-const DEFAULT_PRIORITY: u8 = 100;
+pub(super) const DEFAULT_PRIORITY: u8 = 100;
 /// Priority of the node that owns the address, which always preempts and ignores weights.
 pub(super) const OWNER_PRIORITY: u8 = 255;
 
@@ -31,6 +31,7 @@ pub(super) struct Instance {
     pub(super) looks_preferred: bool,
     pub(super) preempt: bool,
     pub(super) preempt_delay: Option<Duration>,
+    pub(super) adverts: Adverts,
     pub(super) trackers: Vec<Tracker>,
     /// The notify scripts of the instance or, in a sync group, of all its members and of the group itself.
     pub(super) scripts: Vec<Script>,
@@ -39,6 +40,23 @@ pub(super) struct Instance {
     pub(super) peers: Vec<IpAddr>,
     /// Whether it has `virtual_routes` or runs conntrackd, as routers do.
     pub(super) has_routing_settings: bool,
+}
+
+/// The timing of an instance's advertisements.
+#[derive(Clone, Copy)]
+pub(super) struct Adverts {
+    interval: Duration,
+    /// How many of them a backup may miss.
+    missed: u32,
+    /// The skew time at priority 0.
+    max_skew: Duration,
+}
+
+impl Adverts {
+    /// Returns how long a backup with this priority waits before it takes over (`Master_Down_Interval` in RFC 5798).
+    pub(super) fn master_down(self, priority: u8) -> Duration {
+        self.interval * self.missed + self.max_skew * (256 - u32::from(priority)) / 256
+    }
 }
 
 /// An entry of `virtual_ipaddress`.
@@ -88,6 +106,8 @@ impl Reader<'_> {
             statement.keyword() == "virtual_routes"
                 || statement.words.iter().any(|word| word.contains("conntrackd"))
         });
+        self.report_routes(block);
+        let adverts = self.adverts(block);
         let trackers = self.trackers(block, group, is_owner);
         let blocks = self.failing_together(block, group).into_iter().chain(group);
         let scripts: Vec<Script> = blocks.flat_map(|block| self.notify_scripts(block)).collect();
@@ -106,12 +126,42 @@ impl Reader<'_> {
                 || priority > DEFAULT_PRIORITY && priority >= self.master_priority(),
             preempt,
             preempt_delay,
+            adverts,
             trackers,
             scripts,
             source,
             peers,
             has_routing_settings,
         });
+    }
+
+    fn adverts(&mut self, block: &Statement) -> Adverts {
+        let seconds = block.get("advert_int").and_then(|statement| {
+            let seconds = statement.value().and_then(|text| text.parse::<f64>().ok());
+            let invalid = || "`advert_int` must be 0.01 to 255 seconds; 1 s is used instead".to_owned();
+            self.read(
+                statement,
+                seconds.filter(|seconds| (0.01..=255.0).contains(seconds)).ok_or_else(invalid),
+            )
+        });
+        let missed =
+            block.get("down_timer_adverts").and_then(Statement::value).or(self.down_timer_adverts.as_deref());
+        let missed =
+            missed.and_then(|text| text.parse().ok()).filter(|count| (1..=100).contains(count)).unwrap_or(3);
+        let (interval, second) = (Duration::from_secs_f64(seconds.unwrap_or(1.0)), Duration::from_secs(1));
+        if self.is_version_3(block) {
+            Adverts { interval, missed, max_skew: interval }
+        } else {
+            // Version 2 counts in whole seconds.
+            Adverts { interval: interval.max(second), missed, max_skew: second }
+        }
+    }
+
+    /// IPv6 instances always use version 3.
+    fn is_version_3(&self, block: &Statement) -> bool {
+        let version = block.get("version").and_then(Statement::value).or(self.version.as_deref());
+        let mut vips = block.all("virtual_ipaddress").flat_map(|list| &list.block);
+        version == Some("3") || vips.any(|entry| entry.keyword().contains(':'))
     }
 
     pub(super) fn interface_of(&self, instance: &Statement) -> Option<String> {
@@ -194,11 +244,8 @@ impl Reader<'_> {
     /// Whether the instance is in strict mode. Adds a note if keepalived then drops packets to its VIPs.
     fn strict(&mut self, block: &Statement, is_owner: bool) -> bool {
         let is_strict = block.get("strict_mode").map_or(self.is_strict, |mode| !is_off(mode));
-        // VRRP version 2 has no accept mode, and IPv6 instances always use version 3.
-        let version = block.get("version").and_then(Statement::value).or(self.version.as_deref());
-        let mut vips = block.all("virtual_ipaddress").flat_map(|list| &list.block);
-        let can_accept = version == Some("3") || vips.any(|entry| entry.keyword().contains(':'));
-        let accepts = is_owner || can_accept && block.get("accept").is_some();
+        // VRRP version 2 has no accept mode.
+        let accepts = is_owner || self.is_version_3(block) && block.get("accept").is_some();
         // `no_accept` has a note of its own.
         if is_strict && self.has_firewall_rules && !accepts && block.get("no_accept").is_none() {
             self.report_unsupported(

@@ -4,21 +4,21 @@ use super::*;
 
 const VIP: &str = "192.0.2.80";
 
-fn import(texts: &[String], options: Options<'_>) -> (ClusterConfig, Imported) {
+pub(super) fn import(texts: &[String], options: Options<'_>) -> (ClusterConfig, Imported) {
     let names = ["a", "b", "c"].map(Some);
     let files: Vec<ConfigFile<'_>> =
         names.into_iter().zip(texts).map(|(name, text)| ConfigFile { name, text }).collect();
     let imported = keepalived_cluster(&files, options).unwrap();
-    (onemac_config::parse("a", &imported.yaml).unwrap(), imported)
+    (parse(&imported.yaml), imported)
 }
 
 /// Returns the imported config and the notes that make the import exit with status 1.
-fn cluster(texts: &[String]) -> (ClusterConfig, String) {
+pub(super) fn cluster(texts: &[String]) -> (ClusterConfig, String) {
     let (config, Imported { lost, unknown, .. }) = import(texts, Options::default());
     (config, lost.iter().chain(&unknown).map(|note| note.at("f")).collect::<Vec<_>>().join("\n"))
 }
 
-fn pair(settings: [&str; 2]) -> [String; 2] {
+pub(super) fn pair(settings: [&str; 2]) -> [String; 2] {
     settings.map(|settings| instance("one", settings, VIP))
 }
 
@@ -184,7 +184,7 @@ fn nodes_that_list_only_themselves_import_as_active_standby() {
         assert!(config.services.iter().all(|it| it.mode == Mode::Single && it.backends.is_none()));
     }
     let (config, notes) = cluster(&["10.0.0.1", "10.0.0.2"].map(|own| director("", own, "TCP_CHECK {\n}")));
-    assert!(config.services[0].check.is_some() && notes.contains("onemac fails over"), "{notes}");
+    assert!(!config.services[0].check.is_empty() && notes.contains("onemac fails over"), "{notes}");
     // One server that both nodes forward to is a different setup.
     let (config, notes) = cluster(&["10.0.0.9"; 2].map(|server| director("", server, "")));
     assert_eq!((backends(&config.services[0]).servers.len(), notes.as_str()), (1, ""));
@@ -256,6 +256,29 @@ fn paths_hidden_by_the_sandbox_are_reported() {
     {
         let script = format!("vrrp_script s {{\nscript \"{command}\"\n}}\n");
         let (_, notes) = cluster(&[script + &instance("one", "state MASTER\ntrack_script {\ns\n}", VIP)]);
-        assert_eq!(notes.contains("systemd unit hides"), is_hidden, "{command}: {notes}");
+        assert_eq!(notes.contains("which the sandbox"), is_hidden, "{command}: {notes}");
     }
+}
+
+#[test]
+fn unknown_address_becomes_a_placeholder_that_the_parser_rejects() {
+    let (_, imported) = import(&pair(["unicast_src_ip 192.0.2.11", "priority 90"]), Options::default());
+    let problems = onemac_config::parse("a", &imported.yaml).unwrap_err();
+    assert!(problems.iter().count() == 1 && problems.to_string().contains("ADDRESS-OF-b"), "{problems}");
+}
+
+#[test]
+fn arguments_that_differ_between_the_nodes_are_named() {
+    let (_, notes) =
+        cluster(&pair(["priority 110\nnotify_master \"/bin/up 1\"", "notify_master \"/bin/up 2\""]));
+    assert!(notes.contains("runs `/bin/up 2` as root where another runs `/bin/up 1`"), "{notes}");
+    let node = |n| {
+        format!("vrrp_script s {{\nscript \"/bin/ping peer{n}\"\n}}\n")
+            + &instance("one", &format!("priority 10{n}\ntrack_script {{\ns\n}}"), VIP)
+    };
+    let (_, notes) = cluster(&[node(2), node(1)]);
+    assert!(
+        notes.contains("(`/bin/ping peer1`) where another tracks script s (`/bin/ping peer2`)"),
+        "{notes}"
+    );
 }

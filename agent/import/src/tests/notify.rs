@@ -81,3 +81,9 @@ fn reports_scripts_that_behave_differently() {
         assert!(notes.contains(note), "{note}: {notes}");
     }
 }
+
+#[test]
+fn first_of_repeated_scripts_counts() {
+    let text = instance("one", "notify_master /bin/first\nnotify_master /bin/second", "192.0.2.1");
+    assert_eq!(hooks(&text), (vec!["active as root: /bin/first".to_owned()], String::new()));
+}

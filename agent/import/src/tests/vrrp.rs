@@ -13,31 +13,34 @@ fn merges_dual_stack_instances_with_their_script() {
         .to_owned()
         + &instance("four", &peers("192.0.2.1"), "192.0.2.80/24")
         + &instance("six", &peers("2001:db8::1"), "2001:db8::80");
-    let (config, told) = read(keepalived, &text);
-    assert_eq!((config.hosts.len(), config.vips.len(), told.as_str()), (3, 2, ""));
+    let (config, notes) = read(keepalived, &text);
+    assert_eq!((config.hosts.len(), config.vips.len(), notes.as_str()), (3, 2, ""));
     let [service, rest] = &config.services[..] else { panic!("{:?}", config.services) };
     assert_eq!(rest.follows.as_deref(), Some("four"));
     assert_eq!((service.mode, service.preempt), (Mode::Single, true));
-    let check = service.check.as_ref().unwrap();
+    let check = &service.check[0];
     let command = ["/usr/bin/env", "killall", "-0", "proxy"].map(String::from).to_vec();
     assert_eq!(check.kind, CheckKind::Exec { command, user: Some("bob".into()) });
 }
 
 #[test]
-fn combining_scripts_keeps_the_check_interval() {
-    let script =
-        |name: &str| format!("vrrp_script {name} {{\nscript /bin/{name}\ninterval 30\nuser bob\n}}\n");
-    let text = script("a") + &script("b") + &instance("i", "track_script {\na\nb\n}", "192.0.2.1");
-    let (config, told) = read(keepalived, &text);
-    let check = config.services[0].check.as_ref().unwrap();
-    assert_eq!((check.interval.as_secs(), check.timeout.as_secs(), told.as_str()), (30, 30, ""));
+fn each_script_keeps_its_own_command_user_and_timing() {
+    let script = |name: &str, interval: u8| {
+        format!("vrrp_script {name} {{\nscript /bin/{name}\ninterval {interval}\nuser {name}\n}}\n")
+    };
+    let text = script("a", 30) + &script("b", 2) + &instance("i", "track_script {\na\nb\n}", "192.0.2.1");
+    let (config, notes) = read(keepalived, &text);
+    let checks = config.services[0].check.iter().map(|check| (check.kind.clone(), check.interval.as_secs()));
+    let exec =
+        |name: &str| CheckKind::Exec { command: vec![format!("/bin/{name}")], user: Some(name.into()) };
+    assert_eq!((checks.collect::<Vec<_>>(), notes.as_str()), (vec![(exec("a"), 30), (exec("b"), 2)], ""));
 }
 
 #[test]
 fn crossed_priorities_give_each_vip_a_preferred_host() {
     let text = instance("north", "priority 150\npreempt_delay 60", "192.0.2.10")
         + &instance("south", "state BACKUP", "192.0.2.20");
-    let (config, told) = read(keepalived, &text);
+    let (config, notes) = read(keepalived, &text);
     let order = |name: &str| {
         let service = config.service(name).unwrap();
         let hosts: Vec<&str> = service.hosts.iter().map(|host| host.name.as_str()).collect();
@@ -47,7 +50,7 @@ fn crossed_priorities_give_each_vip_a_preferred_host() {
     assert_eq!(order("north"), ("192.0.2.10".into(), String::new(), true));
     assert_eq!(config.service("north").unwrap().preempt_delay.unwrap().as_secs(), 60);
     assert_eq!(order("south"), ("192.0.2.20".into(), "director2 director1".into(), true));
-    assert_eq!(told, "");
+    assert_eq!(notes, "");
 }
 
 /// A weighted script only changes the priority. An unweighted one makes even the last node release the VIPs.
@@ -60,23 +63,23 @@ fn unweighted_script_sets_all_failed_silent() {
     ] {
         let script = format!("vrrp_script s {{\nscript /bin/true\n{weight}\n}}\n");
         let text = script + &instance("one", &format!("track_script {{\ns {own}\n}}"), "192.0.2.1");
-        let (config, told) = read(keepalived, &text);
+        let (config, notes) = read(keepalived, &text);
         let service = &config.services[0];
 
-        assert_eq!((service.all_failed, service.check.is_some(), told.as_str()), (all_failed, true, ""));
+        assert_eq!((service.all_failed, !service.check.is_empty(), notes.as_str()), (all_failed, true, ""));
         assert_eq!(config.service("default").unwrap().follows.as_deref(), Some("one"));
     }
     let text = "vrrp_script s {\nscript /bin/true\n}\n".to_owned()
         + &instance("one", "preempt_delay 5\ntrack_script {\ns\n}", "192.0.2.1");
-    let (config, told) = read(keepalived, &text);
+    let (config, notes) = read(keepalived, &text);
     assert!(config.services[0].preempt_delay.is_some(), "{:?}", config.services);
-    assert!(told.lines().count() == 1 && told.contains("one onemac host keeps serving"), "{told}");
+    assert!(notes.lines().count() == 1 && notes.contains("one onemac host keeps serving"), "{notes}");
     let script =
         |name: &str, weight: &str| format!("vrrp_script {name} {{\nscript /bin/true\n{weight}\n}}\n");
     let both = instance("one", "track_script {\na\nb\n}", "192.0.2.1");
-    let (config, told) = read(keepalived, &(script("a", "") + &script("b", "weight 2") + &both));
+    let (config, notes) = read(keepalived, &(script("a", "") + &script("b", "weight 2") + &both));
     assert_eq!(config.services[0].all_failed, AllFailed::Serve);
-    assert!(told.lines().count() == 1 && told.contains("one onemac host keeps serving"), "{told}");
+    assert!(notes.lines().count() == 1 && notes.contains("one onemac host keeps serving"), "{notes}");
 }
 
 #[test]
@@ -104,34 +107,66 @@ fn vips_without_virtual_server_are_active_standby() {
     let script = "vrrp_script s {\nscript /bin/true\nuser bob\nweight 2\n}\n";
     let tracked = "state MASTER\npriority 110\ntrack_script {\ns\n}";
     let all = script.to_owned() + &instance("one", tracked, "192.0.2.1") + &virtual_server("", "");
-    let (config, told) = read(keepalived, &all);
+    let (config, notes) = read(keepalived, &all);
     assert_eq!(config.services.len(), 1);
-    assert!(told.lines().count() == 1 && told.starts_with("f:6: `track_script`"), "{told}");
-    let (config, told) = read(keepalived, &all.replace("192.0.2.1\n}\n}", "192.0.2.1\n192.0.2.2\n}\n}"));
+    assert!(notes.lines().count() == 1 && notes.starts_with("f:6: `track_script`"), "{notes}");
+    let (config, notes) = read(keepalived, &all.replace("192.0.2.1\n}\n}", "192.0.2.1\n192.0.2.2\n}\n}"));
     let rest = config.service("one").unwrap();
-    assert_eq!((rest.mode, rest.check.is_some()), (Mode::Single, true));
-    assert!(told.lines().count() == 1 && told.contains("does not apply to the service http"), "{told}");
+    assert_eq!((rest.mode, !rest.check.is_empty()), (Mode::Single, true));
+    assert!(notes.lines().count() == 1 && notes.contains("does not apply to the service http"), "{notes}");
 }
 
 #[test]
-fn sync_group_across_interfaces_becomes_router() {
-    let inner = instance("in", "", "10.0.0.1/24").replace("eth0", "eth1");
-    let both = instance("out", "", "192.0.2.1") + &inner;
-    let group = "vrrp_sync_group both {\ngroup {\nout\nin\n}\n}\n";
-    let (config, told) = read(keepalived, &(both.clone() + group));
-    assert_eq!(config.vips, ["10.0.0.1".parse::<std::net::IpAddr>().unwrap()]);
-    assert!(config.router && config.hosts[0].interface == "eth1");
-    assert!(told.contains("192.0.2.1 on eth0") && told.contains("masquerade"), "{told}");
-    let asked = keepalived(&(both.clone() + group)).unwrap().placeholders;
-    assert!(asked.iter().any(|note| note.what.contains("remove `router`")), "{asked:?}");
-    let (config, _) = read(keepalived, &both);
-    assert!(!config.router);
+fn sync_group_across_interfaces_is_a_router_only_if_the_operator_says_so() {
+    let inner = instance("in", "", "10.0.0.7/24").replace("eth0", "eth1");
+    let text = instance("out", "", "192.0.2.7") + &inner + "vrrp_sync_group both {\ngroup {\nout\nin\n}\n}\n";
+    let import =
+        |router| nodes::import(std::slice::from_ref(&text), Options { router, ..Options::default() });
+    let mentions = |notes: &[crate::Note], text: &str| notes.iter().any(|note| note.what.contains(text));
+    let (config, imported) = import(None);
+    assert!(!config.router && mentions(&imported.unknown, "--no-router"), "{imported:?}");
+    let (config, imported) = import(Some(false));
+    assert!(
+        !config.router
+            && mentions(&imported.lost, "`--interface eth1`")
+            && mentions(&imported.lost, "its own agent")
+    );
+    let (config, imported) = import(Some(true));
+    assert_eq!(config.vips, ["10.0.0.7".parse::<std::net::IpAddr>().unwrap()]);
+    assert!(config.router && config.hosts[0].interface == "eth1" && mentions(&imported.lost, "masquerade"));
+}
+
+#[test]
+fn weights_in_a_sync_group_follow_keepalived() {
+    let tracked = "track_script {\ns weight -60\n}";
+    for (in_group, in_members, reason) in [
+        (tracked, ["", ""], ""),
+        ("", [tracked, tracked], "without `sync_group_tracking_weight`"),
+        ("sync_group_tracking_weight", [tracked, tracked], ""),
+        ("sync_group_tracking_weight", [tracked, ""], "only move together"),
+        ("track_interface {\neth1 weight -60\n}", ["", ""], ""),
+    ] {
+        let text = format!(
+            "vrrp_script s {{\nscript /bin/s\n}}\nvrrp_sync_group g {{\ngroup {{\na\nb\n}}\n{in_group}\n}}\n"
+        ) + &instance("a", in_members[0], "192.0.2.7")
+            + &instance("b", in_members[1], "192.0.2.8");
+        let (config, notes) = read(keepalived, &text);
+        assert!(notes.contains(reason) && notes.is_empty() == reason.is_empty(), "{text}{notes}");
+        assert_eq!(config.services[0].all_failed, AllFailed::Serve, "{text}");
+    }
+}
+
+#[test]
+fn udp_stays_tracked_for_nat_rules() {
+    for text in [instance("one", "", "192.0.2.7"), tracking("script /bin/a", "s")] {
+        assert_eq!(read(keepalived, &text).0.services[0].track, onemac_config::Track::Always);
+    }
 }
 
 fn on_interface(text: &str, interface: &str) -> Result<Imported, crate::ImportErrors> {
     keepalived_cluster(
         &[ConfigFile { name: None, text }],
-        Options { interface: Some(interface), router: None },
+        Options { interface: Some(interface), ..Options::default() },
     )
 }
 
@@ -139,12 +174,12 @@ fn on_interface(text: &str, interface: &str) -> Result<Imported, crate::ImportEr
 fn each_interface_gets_its_own_config() {
     let second = instance("b", "", "198.51.100.1").replace("eth0", "eth0.8");
     let text = instance("a", "", "192.0.2.1") + &second + &virtual_server("", "");
-    let (usual, told) = read(keepalived, &text);
-    assert!(told.lines().count() == 1 && told.contains("`--interface eth0.8`"), "{told}");
-    let (chosen, told) = read(|text| on_interface(text, "eth0"), &text);
-    assert_eq!((&chosen, told.as_str()), (&usual, ""));
-    let (further, told) = read(|text| on_interface(text, "eth0.8"), &text);
-    assert_eq!((format!("{:?}", further.vips).as_str(), told.as_str()), ("[198.51.100.1]", ""));
+    let (usual, notes) = read(keepalived, &text);
+    assert!(notes.lines().count() == 1 && notes.contains("`--interface eth0.8`"), "{notes}");
+    let (chosen, notes) = read(|text| on_interface(text, "eth0"), &text);
+    assert_eq!((&chosen, notes.as_str()), (&usual, ""));
+    let (further, notes) = read(|text| on_interface(text, "eth0.8"), &text);
+    assert_eq!((format!("{:?}", further.vips).as_str(), notes.as_str()), ("[198.51.100.1]", ""));
     assert_eq!(further.hosts[0].interface, "eth0.8");
     assert_ne!(further.hosts[0].gossip.port(), usual.hosts[0].gossip.port());
     assert!(further.services.iter().all(|service| service.backends.is_none()));
@@ -155,11 +190,11 @@ fn each_interface_gets_its_own_config() {
 #[test]
 fn skips_link_local_vip_and_keeps_the_rest() {
     let six = instance("six", "priority 50", "fe80::1\n2001:db8::1");
-    let (config, told) = read(keepalived, &(instance("four", "state MASTER", "192.0.2.1") + &six));
+    let (config, notes) = read(keepalived, &(instance("four", "state MASTER", "192.0.2.1") + &six));
     assert_eq!(config.service("six").unwrap().vips, ["2001:db8::1".parse::<std::net::IpAddr>().unwrap()]);
     assert!(
-        told.lines().count() == 1 && told.contains("fe80::1 is skipped: it is a link-local address"),
-        "{told}"
+        notes.lines().count() == 1 && notes.contains("fe80::1 is skipped: it is a link-local address"),
+        "{notes}"
     );
 }
 
@@ -167,11 +202,11 @@ fn skips_link_local_vip_and_keeps_the_rest() {
 fn imports_tracked_interfaces() {
     let text = instance("one", "track_interface {\neth0\neth1 weight -20\n}\n", "192.0.2.1");
     let group = "vrrp_sync_group g {\ngroup {\none\n}\ntrack_interface {\neth2\n}\n}\n";
-    let (config, told) = read(keepalived, &(text + group));
+    let (config, notes) = read(keepalived, &(text + group));
     assert_eq!(config.services[0].track_interfaces, ["eth1", "eth2"]);
-    assert_eq!((&config.services[0].check, config.services[0].cut_connections), (&None, true));
+    assert_eq!((config.services[0].check.len(), config.services[0].cut_connections), (0, true));
     // In a sync group keepalived drops the weight of an interface.
-    assert_eq!((config.services[0].all_failed, told.as_str()), (AllFailed::Silent, ""));
+    assert_eq!((config.services[0].all_failed, notes.as_str()), (AllFailed::Silent, ""));
 }
 
 #[test]
@@ -187,27 +222,27 @@ fn virtual_interfaces_are_not_used_as_service_interface() {
     for (device, arriving) in [("lo", "eth0"), ("tunl0", "eth0"), ("dummy1", "eth0"), ("eth1", "eth1")] {
         let tracked = format!("track_interface {{\n{arriving}\n}}");
         let text = instance("one", &tracked, &format!("192.0.2.1 dev {device}"));
-        let (config, told) = read(keepalived, &text);
-        assert_eq!((config.hosts[0].interface.as_str(), told.as_str()), (arriving, ""), "{device}");
+        let (config, notes) = read(keepalived, &text);
+        assert_eq!((config.hosts[0].interface.as_str(), notes.as_str()), (arriving, ""), "{device}");
     }
 }
 
 #[test]
 fn reports_and_skips_vip_on_another_interface() {
     let other = instance("in", "", "10.0.0.1/24").replace("eth0", "eth1");
-    let (config, told) = read(keepalived, &(instance("out", "", "192.0.2.1") + &other));
+    let (config, notes) = read(keepalived, &(instance("out", "", "192.0.2.1") + &other));
     assert_eq!(config.vips.len(), 1);
-    assert!(told.contains("f:12: 10.0.0.1 is on the interface eth1"), "{told}");
+    assert!(notes.contains("f:12: 10.0.0.1 is on the interface eth1"), "{notes}");
 }
 
 /// Builds a config with a script `s` that has these settings, and an instance with this entry in its `track_script`.
-fn tracking(script: &str, entry: &str) -> String {
+pub(super) fn tracking(script: &str, entry: &str) -> String {
     format!("vrrp_script s {{\n{script}\n}}\n")
         + &instance("one", &format!("track_script {{\n{entry}\n}}"), "192.0.2.1")
 }
 
-fn command(service: &Service) -> String {
-    let Some(CheckKind::Exec { command, .. }) = service.check.as_ref().map(|check| &check.kind) else {
+pub(super) fn command(service: &Service) -> String {
+    let Some(CheckKind::Exec { command, .. }) = service.check.first().map(|check| &check.kind) else {
         panic!("{service:?}")
     };
     command.join(" ")
@@ -224,8 +259,8 @@ fn reverse_inverts_script_result() {
         ("weight 0 reverse", "s", "/bin/sh -c ! /bin/busy"),
         ("weight 5 reverse", "s weight 5 noreverse", "/bin/busy"),
     ] {
-        let (config, told) = read(keepalived, &tracking(&format!("script /bin/busy\n{weight}"), entry));
-        assert_eq!((command(&config.services[0]).as_str(), told.as_str()), (expected, ""));
+        let (config, notes) = read(keepalived, &tracking(&format!("script /bin/busy\n{weight}"), entry));
+        assert_eq!((command(&config.services[0]).as_str(), notes.as_str()), (expected, ""));
     }
 }
 
@@ -241,10 +276,10 @@ fn scripts_with_shell_syntax_run_in_bash() {
         ("/bin/probe -f {{.Up}}", false),
     ] {
         let text = tracking(&format!("script \"{script}\""), "s");
-        let (config, told) = read(keepalived, &text);
+        let (config, notes) = read(keepalived, &text);
         assert_eq!(command(&config.services[0]) == format!("/bin/bash -c {script}"), by_shell, "{script}");
         assert_eq!(
-            (told.contains("uses shell syntax"), told.lines().count()),
+            (notes.contains("uses shell syntax"), notes.lines().count()),
             (by_shell, by_shell.into()),
             "{script}"
         );
@@ -263,8 +298,8 @@ fn reports_words_that_keepalived_ignores() {
         (tracking("script /bin/probe --deep", "s"), "in quotes"),
         (tracking(&format!("{script}\nuser bob staff"), "s"), "`staff`"),
     ] {
-        let (_, told) = read(keepalived, &text);
-        assert!(told.lines().count() == 1 && told.contains(part), "{text}{told}");
+        let (_, notes) = read(keepalived, &text);
+        assert!(notes.lines().count() == 1 && notes.contains(part), "{text}{notes}");
     }
     let text = tracking(&format!("{script}\nuser bob bob"), "s").replace("2.1", "2.1/24 brd 192.0.2.255");
     assert_eq!(read(keepalived, &text).1, "");
@@ -291,12 +326,10 @@ fn flags_behaviour_differences_for_review() {
     let with = |script: &str, own: &str| {
         tracking(&format!("script /bin/a\n{script}"), "s").replace("eth0", &format!("eth0\n{own}"))
     };
-    let second = "vrrp_script t {\nscript /bin/b\ninterval 9\n}\n";
     for (text, part) in [
         (with("", "state MASTER\nnopreempt"), "ignores `nopreempt`"),
         (with("interval 2\ntimeout 7", ""), "every 7 s instead of 2 s"),
         (virtual_server("delay_loop 2", "TCP_CHECK {\n}"), "every 5 s instead of 2 s"),
-        (tracking("script /bin/a", "s\nt") + second, "script t shares one check"),
         (
             instance("one", "", "192.0.2.9") + &virtual_server("", ""),
             "192.0.2.1 is not in any `virtual_ipaddress`",
@@ -308,49 +341,42 @@ fn flags_behaviour_differences_for_review() {
 }
 
 #[test]
-fn reports_scripts_with_different_users() {
-    let text = tracking("script /bin/a\nuser ann", "s\nt") + "vrrp_script t {\nscript /bin/b\nuser bob\n}\n";
-    let (_, told) = read(keepalived, &text);
-    assert!(told.lines().count() == 1 && told.contains("script t will run as ann instead of bob"), "{told}");
-}
-
-#[test]
 fn sync_group_vips_fail_over_together() {
     let text = "vrrp_sync_group g {\ngroup {\ntwo\none\n}\n}\n".to_owned()
         + &instance("two", "", "192.0.2.2")
         + &tracking("script /bin/a", "s")
         + &instance("three", "state MASTER", "192.0.2.3");
-    let (config, told) = read(keepalived, &text);
+    let (config, notes) = read(keepalived, &text);
     let group = config.service("two").unwrap();
-    assert_eq!((group.vips.len(), command(group).as_str(), told.as_str()), (2, "/bin/a", ""));
-    assert_eq!(config.service("three").unwrap().check, None);
+    assert_eq!((group.vips.len(), command(group).as_str(), notes.as_str()), (2, "/bin/a", ""));
+    assert_eq!(config.service("three").unwrap().check, []);
 }
 
 #[test]
 fn tracked_script_becomes_director_check() {
     let checked = virtual_server("", "TCP_CHECK {\n}");
-    let (config, told) = read(keepalived, &(tracking("script /bin/a", "s") + &checked));
-    assert_eq!((command(&config.services[0]).as_str(), told.as_str()), ("/bin/a", ""));
+    let (config, notes) = read(keepalived, &(tracking("script /bin/a", "s") + &checked));
+    assert_eq!((command(&config.services[0]).as_str(), notes.as_str()), ("/bin/a", ""));
     // With `all_failed: silent`, a script that only lowered the priority would silence the service.
-    let (config, told) = read(keepalived, &(tracking("script /bin/a", "s weight -5") + &checked));
-    assert!(config.services[0].check.is_none() && told.contains("`all_failed`"), "{told}");
+    let (config, notes) = read(keepalived, &(tracking("script /bin/a", "s weight -5") + &checked));
+    assert!(config.services[0].check.is_empty() && notes.contains("`all_failed`"), "{notes}");
 }
 
 #[test]
 fn duplicate_vip_does_not_drop_a_service() {
     let text = instance("one", "state MASTER", "192.0.2.1\n192.0.2.1")
         + &instance("two", "", "192.0.2.1\n192.0.2.2");
-    let (config, told) = read(keepalived, &text);
+    let (config, notes) = read(keepalived, &text);
     assert_eq!(["one", "two"].map(|name| config.service(name).unwrap().vips.len()), [1, 1]);
-    assert_eq!(told.matches("192.0.2.1 is listed twice").count(), 2, "{told}");
+    assert_eq!(notes.matches("192.0.2.1 is listed twice").count(), 2, "{notes}");
 }
 
 #[test]
 fn reports_extra_vip_on_server_network() {
     let inner = instance("in", "", "10.0.0.254\n10.0.0.253").replace("eth0", "eth1");
     let text = instance("out", "", "192.0.2.1") + &inner + &virtual_server("lb_kind NAT", "");
-    let (_, told) = read(keepalived, &text);
-    assert!(told.lines().count() == 1 && told.contains("10.0.0.253 on eth1"), "{told}");
+    let (_, notes) = read(keepalived, &text);
+    assert!(notes.lines().count() == 1 && notes.contains("10.0.0.253 on eth1"), "{notes}");
 }
 
 #[test]

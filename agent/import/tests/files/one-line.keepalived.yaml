@@ -2,15 +2,15 @@
 #   `cluster`: choose a name for the cluster
 #   `secret_file`: create it with `onemac keygen secret.key`
 #   virtual server 192.0.2.10 80 has no `protocol`, and keepalived defaults to UDP, so the service has `protocols: [udp]`. Change it if you meant TCP
-#   `hosts`: enter each host's name, its own IP address (`gossip`) and the interface on which clients arrive
+#   `hosts`: enter each host's name, its own IP address (`gossip`) and the interface on which clients arrive. `onemac check` fails until every address is filled in
 #   `backends`: with `method: nat`, replies must return through the director that forwarded the request. Add `gateway` with the real servers' gateway address, which must not be in `vips`
 
 cluster: imported
 secret_file: secret.key
 vips: [192.0.2.10]
 hosts:
-  - { name: director1, gossip: "192.0.2.11:7953", interface: "eth0" }
-  - { name: director2, gossip: "192.0.2.12:7953", interface: "eth0" }
+  - { name: director1, gossip: "ADDRESS-OF-director1:7953", interface: "eth0" }
+  - { name: director2, gossip: "ADDRESS-OF-director2:7953", interface: "eth0" }
 services:
   - name: http
     ports: [80]

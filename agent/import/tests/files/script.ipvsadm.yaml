@@ -2,15 +2,15 @@
 #   `cluster`: choose a name for the cluster
 #   `secret_file`: create it with `onemac keygen secret.key`
 #   `vips`: replace 192.0.2.1 with the address whose packets get the firewall mark 7
-#   `hosts`: enter each host's name, its own IP address (`gossip`) and the interface on which clients arrive
+#   `hosts`: enter each host's name, its own IP address (`gossip`) and the interface on which clients arrive. `onemac check` fails until every address is filled in
 #   service mark-7: replace port 1 with the `ports` and `protocols` that get the firewall mark 7, and remove `mode: off`; onemac sets the mark itself
 
 cluster: imported
 secret_file: secret.key
 vips: [198.51.100.53, "2001:db8::53", 198.51.100.54, 192.0.2.1]
 hosts:
-  - { name: director1, gossip: "192.0.2.11:7953", interface: "eth0" }
-  - { name: director2, gossip: "192.0.2.12:7953", interface: "eth0" }
+  - { name: director1, gossip: "ADDRESS-OF-director1:7953", interface: "eth0" }
+  - { name: director2, gossip: "ADDRESS-OF-director2:7953", interface: "eth0" }
 sync: { interface: "eth1", id: 3 }
 ipvs_timeouts: { tcp: 900s, tcpfin: 120s, udp: 300s }
 services:

@@ -12,6 +12,9 @@ vips: [192.0.2.80, 192.0.2.81]
 hosts:
   - { name: director1, gossip: "192.0.2.3:7953", interface: "eth1" }
   - { name: director2, gossip: "192.0.2.4:7953", interface: "eth1" }
+# keepalived waits 3.6 s for a silent master, and this lease rides out the same pauses. To fail over in under a
+# second, remove `lease`; a longer pause then moves the VIPs and runs the role hooks.
+timing: { lease: 3800ms }
 sync: { interface: "eth2", id: 51 }
 ipvs_timeouts: { tcp: 7200s, udp: 1728000s }
 services:

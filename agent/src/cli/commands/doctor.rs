@@ -1,5 +1,6 @@
 //! `onemac doctor`: prints the diagnostic report as text or JSON.
 
+use std::net::IpAddr;
 use std::path::Path;
 
 use serde_json::{Map, Value};
@@ -48,7 +49,7 @@ fn text(report: &Report) -> String {
     for finding in report.findings.iter().filter(|finding| finding.is_ok()) {
         text += &format!("ok  {}\n", finding.what);
     }
-    text + &matrix(&report.probe_ages)
+    text + &probes(&report.probe_ages, &report.vips)
 }
 
 fn problems_and_notes(report: &Report) -> String {
@@ -63,29 +64,41 @@ fn problems_and_notes(report: &Report) -> String {
     text
 }
 
-/// Formats the delivery probe table, with a row for each receiver and a column for each sender.
-fn matrix(sees: &Map<String, Value>) -> String {
-    if sees.is_empty() {
-        return String::new();
-    }
-    let age = |seen: Option<&Value>, family: &str| match seen.and_then(|seen| seen.get(family)) {
-        Some(Value::Number(ms)) => ms.to_string(),
-        _ => "never".into(),
-    };
-    let width = sees.keys().map(String::len).max().unwrap_or(0).max(13);
-    let mut text =
-        "\nAge of the last delivery probe in ms, IPv4/IPv6 (rows: receiver, columns: sender)\n".to_owned();
-    text += &format!("{:width$}", "");
-    sees.keys().for_each(|host| text += &format!("  {host:>width$}"));
-    for (host, seen) in sees {
-        text += &format!("\n{host:width$}");
-        for other in sees.keys() {
-            let cell = match seen.get(other) {
-                _ if other == host => "-".into(),
-                seen => format!("{}/{}", age(seen, "v4_ms"), age(seen, "v6_ms")),
-            };
-            text += &format!("  {cell:>width$}");
+/// Describes which delivery probes arrive, for the IP versions that have a VIP.
+fn probes(ages: &Map<String, Value>, vips: &[IpAddr]) -> String {
+    let versions = [("IPv4", "v4_ms", false), ("IPv6", "v6_ms", true)];
+    let versions = versions.iter().filter(|(.., is_ipv6)| vips.iter().any(|vip| vip.is_ipv6() == *is_ipv6));
+    let mut text = String::new();
+    for (receiver, seen) in ages {
+        for (version, key, _) in versions.clone() {
+            let is_missing =
+                |sender: &&String| *sender != receiver && !seen[sender.as_str()][*key].is_number();
+            let missing: Vec<&str> = ages.keys().filter(is_missing).map(String::as_str).collect();
+            if !missing.is_empty() {
+                text += &format!("  {receiver} receives no {version} probes from {}\n", missing.join(", "));
+            }
         }
     }
-    text + "\n"
+    match ages.len() {
+        0 | 1 => String::new(),
+        _ if text.is_empty() => {
+            "ok  every host receives the probes that the other hosts send to the VIPs\n".into()
+        }
+        _ => format!("\nThe hosts send probes to the VIPs to test that client traffic reaches them:\n{text}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn probes_are_listed_only_if_they_are_missing() {
+        let ages = json!({ "a": { "b": { "v4_ms": 149, "v6_ms": null } }, "b": { "a": { "v4_ms": 20, "v6_ms": 20 } } });
+        let text = |vip: &str| probes(ages.as_object().unwrap(), &[vip.parse().unwrap()]);
+        assert!(text("192.0.2.1").starts_with("ok  every host receives"));
+        assert!(text("2001:db8::1").ends_with(":\n  a receives no IPv6 probes from b\n"));
+    }
 }

@@ -3,21 +3,26 @@
 use std::time::Duration;
 
 use super::Driver;
+use crate::config::instance::names;
 use crate::util::clock;
 
 const POLL: Duration = Duration::from_millis(10);
-const WAITING: &str = "waiting for role hooks to finish";
 
 impl Driver {
     /// Queues the `stopped` hooks, and waits until every hook has finished or timed out.
     pub(super) async fn stop_roles(&mut self) {
         self.housekeeping.roles.stop(&self.context);
+        let waiting = format!(
+            "waiting for role hooks to finish, for at most {} s; `systemctl kill --signal=KILL {}` ends the wait and the hooks",
+            self.housekeeping.roles.pending_timeout().as_secs_f64().ceil(),
+            names().unit
+        );
         if self.housekeeping.roles.has_pending_hooks() {
-            tracing::info!("{WAITING}");
+            tracing::info!("{waiting}");
         }
         while self.housekeeping.roles.has_pending_hooks() {
             // Keep systemd's watchdog from killing the agent, and the hook with it.
-            self.housekeeping.systemd.notify(clock::now(), WAITING.into(), true);
+            self.housekeeping.systemd.notify(clock::now(), waiting.clone(), true);
             tokio::time::sleep(POLL).await;
             self.housekeeping.roles.stop(&self.context);
         }

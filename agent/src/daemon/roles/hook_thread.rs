@@ -3,10 +3,11 @@
 //! The queue has no limit, because a skipped hook would leave a server in the wrong state. The thread records the roles
 //! whose hooks have finished, so that an agent that resumes after a restart or a crash runs only those that have not.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
 
 use onemac_checks::{drop_realtime_priority, run_role_hook};
 use onemac_config::{Keyword, Role};
@@ -21,14 +22,15 @@ const FILE: &str = "roles.json";
 /// The outcome of a transition's hooks.
 pub struct Finished {
     pub transition: Transition,
-    /// The first command that failed, and its error.
+    /// The program of the first hook that failed, and its error. Its arguments may contain secrets, so they are left out.
     pub failure: Option<(String, String)>,
 }
 
 pub struct HookThread {
     queue: Sender<Transition>,
     finished: Receiver<Finished>,
-    pending: usize,
+    /// For each pending transition, the sum of its hooks' timeouts.
+    pending: VecDeque<Duration>,
 }
 
 impl HookThread {
@@ -42,19 +44,26 @@ impl HookThread {
         let inherited = completed.parse();
         let ((queue, transitions), (report, finished)) = (channel(), channel());
         thread("role-hooks", move || run_all(&transitions, &report, completed))?;
-        Ok((HookThread { queue, finished, pending: 0 }, inherited))
+        Ok((HookThread { queue, finished, pending: VecDeque::new() }, inherited))
     }
 
     pub fn queue(&mut self, transition: Transition) {
-        self.pending += usize::from(self.queue.send(transition).is_ok());
+        let timeout: Duration = transition.hooks.iter().map(|hook| hook.timeout).sum();
+        self.pending.extend(self.queue.send(transition).is_ok().then_some(timeout));
     }
 
     pub fn poll(&mut self) -> Option<Finished> {
-        self.finished.try_recv().ok().inspect(|_| self.pending -= 1)
+        let finished = self.finished.try_recv().ok()?;
+        self.pending.pop_front();
+        Some(finished)
     }
 
     pub fn is_busy(&self) -> bool {
-        self.pending > 0
+        !self.pending.is_empty()
+    }
+
+    pub fn pending_timeout(&self) -> Duration {
+        self.pending.iter().sum()
     }
 }
 
@@ -69,7 +78,9 @@ fn run_all(transitions: &Receiver<Transition>, report: &Sender<Finished>, mut co
         for hook in hooks {
             let runtime = runtime().map_err(|error| error.to_string());
             let result = runtime.and_then(|runtime| runtime.block_on(run_role_hook(hook, service, *role)));
-            failure = failure.or(result.err().map(|error| (hook.command.join(" "), error)));
+            let program =
+                hook.command.iter().find(|word| *word != "/usr/bin/env").cloned().unwrap_or_default();
+            failure = failure.or(result.err().map(|error| (program, error)));
         }
         // After a failure, the next agent tries again.
         completed.set(service, failure.is_none().then_some(*role));

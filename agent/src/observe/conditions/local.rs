@@ -26,7 +26,7 @@ pub enum LocalFault {
     LogBlocked,
     LogLinesDropped { count: u64 },
     EventHookFailed { error: String, undelivered: u64 },
-    RoleHookFailed { service: String, role: Role, command: String, error: String },
+    RoleHookFailed { service: String, role: Role, program: String, error: String },
     MetricsUnavailable { error: String },
     IpvsUpdateFailed { error: String },
     IpvsTimeoutsNotSet { error: String },
@@ -156,8 +156,8 @@ impl LocalFault {
                 ),
                 "test the command by hand, with a line from `onemac events --json` on its standard input",
             ),
-            Self::RoleHookFailed { service, role, command, error } => Text::new(
-                format!("the `{role}` hook of service {service} failed: {command}: {error}"),
+            Self::RoleHookFailed { service, role, program, error } => Text::new(
+                format!("the `{role}` hook of service {service} failed: {program}: {error}"),
                 "fix the cause, then run `onemac restart` to run the hook again",
             ),
             Self::MetricsUnavailable { error } => Text::new(

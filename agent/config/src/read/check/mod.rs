@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::fields::Fields;
 use crate::keywords::Keyword;
-use crate::model::Check;
+use crate::model::{Check, CheckKind};
 use crate::problem::Sink;
 use crate::read::optional;
 use crate::schema;
@@ -27,14 +27,22 @@ pub(super) enum CheckOwner {
 
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
-const INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT_MIN: Duration = Duration::from_millis(10);
-const TIMEOUT: Duration = Duration::from_millis(500);
 const COUNT_MAX: u32 = 100;
-const FALL: u8 = 3;
-const RISE: u8 = 2;
+const MAX_CHECKS: usize = 16;
+const DEFAULT: Check = Check::new(CheckKind::Tcp);
 
-/// Reads a `check`.
+/// Reads a service's `check`, which is one check or a list of them.
+pub(super) fn read_all(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Option<Vec<Check>> {
+    if !matches!(slot.node.value, Value::List(_)) {
+        return read(slot, whose, sink).map(|check| vec![check]);
+    }
+    let entries = slot.list("a mapping with at least `type`", MAX_CHECKS, sink)?;
+    let checks: Vec<Check> = entries.iter().filter_map(|entry| read(entry, whose, sink)).collect();
+    (checks.len() == entries.len()).then_some(checks)
+}
+
+/// Reads one check.
 pub(super) fn read(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Option<Check> {
     if let Value::Scalar { text, .. } = &slot.node.value
         && Type::ALL.iter().any(|kind| kind.as_str() == text)
@@ -51,10 +59,18 @@ pub(super) fn read(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Optio
             .expected("the port to check, because the service `default` has no `ports`");
     }
     let (interval, timeout) = times(&check, sink);
-    let fall = count(check.get("fall"), FALL, sink);
-    let rise = count(check.get("rise"), RISE, sink);
+    let fall = count(check.get("fall"), DEFAULT.fall, sink);
+    let rise = count(check.get("rise"), DEFAULT.rise, sink);
     let feedback = optional(check.get("feedback"), false, |slot| feedback(slot, whose, sink));
     let role = optional(check.get("role"), false, |slot| role(slot, whose, sink));
+    let active_only = optional(check.get("active_only"), false, |slot| active_only(slot, whose, role, sink));
+    let start_period = optional(check.get("start_period"), DEFAULT.start_period, |slot| {
+        if active_only == Some(false) {
+            slot.conflict(sink, "has no effect without `active_only: true`")
+                .hint("add `active_only: true`, or remove `start_period`");
+        }
+        slot.duration(Duration::ZERO..=INTERVAL_MAX, sink)
+    });
     let kind = kind::read(&check, kind, sink);
     Some(Check {
         kind: kind?,
@@ -65,16 +81,20 @@ pub(super) fn read(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Optio
         rise: rise?,
         feedback: feedback?,
         role: role?,
+        active_only: active_only?,
+        start_period: start_period?,
     })
 }
 
 /// Reads the interval and the timeout, which must not exceed the interval.
 fn times(check: &Fields<'_>, sink: &mut Sink) -> (Option<Duration>, Option<Duration>) {
-    let interval =
-        optional(check.get("interval"), INTERVAL, |slot| slot.duration(INTERVAL_MIN..=INTERVAL_MAX, sink));
-    let timeout = optional(check.get("timeout"), TIMEOUT.min(interval.unwrap_or(TIMEOUT)), |slot| {
-        slot.duration(TIMEOUT_MIN..=INTERVAL_MAX, sink)
+    let interval = optional(check.get("interval"), DEFAULT.interval, |slot| {
+        slot.duration(INTERVAL_MIN..=INTERVAL_MAX, sink)
     });
+    let timeout =
+        optional(check.get("timeout"), DEFAULT.timeout.min(interval.unwrap_or(DEFAULT.timeout)), |slot| {
+            slot.duration(TIMEOUT_MIN..=INTERVAL_MAX, sink)
+        });
     if let (Some(slot), Some(timeout), Some(interval)) = (check.get("timeout"), timeout, interval)
         && timeout > interval
     {
@@ -105,6 +125,20 @@ fn role(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Option<bool> {
         return None;
     }
     Some(role)
+}
+
+fn active_only(slot: &Slot<'_>, whose: CheckOwner, role: Option<bool>, sink: &mut Sink) -> Option<bool> {
+    let is_on = slot.boolean(sink)?;
+    if is_on && whose == CheckOwner::Servers {
+        slot.conflict(sink, "does not apply to real servers").hint("remove `active_only`");
+        return None;
+    }
+    if is_on && role == Some(true) {
+        slot.conflict(sink, "cannot be combined with `role`, which must run on a standby to make it active")
+            .hint("remove one of the two keys, or list two checks");
+        return None;
+    }
+    Some(is_on)
 }
 
 fn count(slot: Option<&Slot<'_>>, default: u8, sink: &mut Sink) -> Option<u8> {

@@ -1,0 +1,73 @@
+//! Copies the output of a hook to the agent's log. Scripts often print an error and still exit with status 0.
+
+use std::fs::File;
+use std::io::Read;
+
+use tokio::net::unix::pipe::Receiver;
+
+use crate::failure::{MAX_EXCERPT_LEN, excerpt};
+
+/// Maximum number of lines that are logged for one run of a hook.
+const MAX_LINES: usize = 200;
+
+/// The log of one run of a hook. An unfinished last line is logged when this is dropped.
+#[derive(Debug)]
+pub(crate) struct HookLog {
+    hook: String,
+    line: Vec<u8>,
+    count: usize,
+}
+
+impl HookLog {
+    /// `hook` is the name with which each line starts.
+    pub(crate) fn new(hook: String) -> Self {
+        HookLog { hook, line: Vec::new(), count: 0 }
+    }
+
+    pub(crate) fn add(&mut self, bytes: &[u8]) {
+        for &byte in bytes {
+            if byte == b'\n' || self.line.len() == MAX_EXCERPT_LEN {
+                self.flush();
+            }
+            if byte != b'\n' {
+                self.line.push(byte);
+            }
+        }
+    }
+
+    /// Keeps reading for as long as a background process of the hook has the pipe open. Closing the pipe would kill that
+    /// process with SIGPIPE.
+    pub(crate) fn follow(mut self, output: Receiver) {
+        let Ok(mut pipe) = output.into_blocking_fd().map(File::from) else { return };
+        let copy = move || {
+            let mut buffer = [0; 4096];
+            while let Ok(length @ 1..) = pipe.read(&mut buffer) {
+                self.add(&buffer[..length]);
+            }
+        };
+        // The agent's memory is locked, so the stack is kept small.
+        let thread = std::thread::Builder::new().name("hook-output".into()).stack_size(128 << 10);
+        if let Err(error) = thread.spawn(copy) {
+            tracing::warn!("cannot read the output of a hook's background processes: {error}");
+        }
+    }
+
+    fn flush(&mut self) {
+        let line = excerpt(&std::mem::take(&mut self.line));
+        if line.is_empty() || self.count > MAX_LINES {
+            return;
+        }
+        self.count += 1;
+        if self.count > MAX_LINES {
+            tracing::info!("{}: the output after {MAX_LINES} lines is not logged", self.hook);
+        } else {
+            tracing::info!("{}: {line}", self.hook);
+        }
+    }
+}
+
+impl Drop for HookLog {
+    fn drop(&mut self) {
+        self.flush();
+    }
+}

@@ -1,0 +1,110 @@
+//! Resolves the deadlock between systemd and a role hook that runs `systemctl stop`.
+//!
+//! The agent starts after the servers, so systemd stops them only once the agent has exited. The agent exits only once its
+//! hooks have finished, and the hook waits for systemd. While the agent is being stopped, it therefore tells systemd to
+//! ignore the ordering of the queued job that a hook is waiting for. It never stops a unit that has no such job.
+
+use std::convert::Infallible;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::process::{Pid, getpgid};
+
+use crate::clock::Deadline;
+use crate::exec::{self, CommandInput};
+use crate::sandbox::is_systemd_unit;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Watches the process group of a hook. Drop the future when the hook has exited.
+pub(crate) async fn keep_unblocking(group: Pid) -> Infallible {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        if is_systemd_unit()
+            && let Err(error) = unblock(group).await
+        {
+            tracing::debug!("cannot check whether a role hook is waiting for systemd: {error}");
+        }
+    }
+}
+
+async fn unblock(group: Pid) -> Result<(), String> {
+    for name in command_lines(group).iter().flat_map(|line| units_to_stop(line)) {
+        // The hook may use an alias, or leave out `.service`.
+        let unit = systemctl(&["show", "--property=Id", "--value", "--", name]).await?;
+        let unit = unit.trim();
+        let own = systemctl(&["list-jobs", "--no-legend", "onemac.service", "onemac@*.service"]).await?;
+        let job = systemctl(&["list-jobs", "--no-legend", "--", unit]).await?;
+        if stop_job(&own, "running").is_some()
+            && let Some(kind) = stop_job(&job, "waiting")
+        {
+            tracing::info!(
+                "a role hook is waiting for systemd to {kind} {unit}, so that is done before the agent exits"
+            );
+            systemctl(&["--no-block", "--job-mode=ignore-dependencies", kind, "--", unit]).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the command line of each process in a group, with NUL between the arguments.
+fn command_lines(group: Pid) -> Vec<String> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
+    let members = pids.filter(|pid| getpgid(Some(*pid)) == Ok(group));
+    members
+        .filter_map(|pid| fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).ok())
+        .collect()
+}
+
+/// Returns the units that this command line asks systemd to stop or restart.
+fn units_to_stop(command_line: &str) -> Vec<&str> {
+    let mut words = command_line.split_terminator('\0');
+    if !words.next().is_some_and(|program| Path::new(program).ends_with("systemctl")) {
+        return Vec::new();
+    }
+    let from_verb = words.skip_while(|word| !matches!(*word, "stop" | "restart" | "disable"));
+    from_verb.skip(1).filter(|word| !word.starts_with('-')).collect()
+}
+
+/// Returns the type of a job in the output of `systemctl list-jobs` that stops a unit and is in this state.
+fn stop_job<'a>(jobs: &'a str, state: &str) -> Option<&'a str> {
+    jobs.lines().find_map(|job| match job.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, _, kind @ ("stop" | "restart"), found] if found == state => Some(kind),
+        _ => None,
+    })
+}
+
+/// Runs systemctl and returns the start of its output.
+async fn systemctl(arguments: &[&str]) -> Result<String, String> {
+    let command: Vec<String> = ["systemctl"].iter().chain(arguments).map(|word| (*word).to_owned()).collect();
+    let (clock, mut lingering) = (Deadline::start(SYSTEMCTL_TIMEOUT), None);
+    let output =
+        Box::pin(exec::run(&command, Some("root"), CommandInput::Nothing, clock, &mut lingering)).await?;
+    Ok(String::from_utf8_lossy(&output).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_the_units_of_a_stop_command() {
+        assert_eq!(
+            units_to_stop("/bin/systemctl\0-q\0stop\0a\0--no-ask-password\0b.socket\0"),
+            ["a", "b.socket"]
+        );
+        assert_eq!(units_to_stop("systemctl\0start\0a\0"), [""; 0]);
+        assert_eq!(units_to_stop("/bin/sh\0stop\0a\0"), [""; 0]);
+    }
+
+    #[test]
+    fn only_queued_stop_jobs_count() {
+        assert_eq!(stop_job("71 jobs.service stop waiting\n", "waiting"), Some("stop"));
+        for jobs in ["", "71 jobs.service start waiting\n", "71 jobs.service stop running\n"] {
+            assert_eq!(stop_job(jobs, "waiting"), None, "{jobs}");
+        }
+    }
+}

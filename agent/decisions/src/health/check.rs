@@ -1,0 +1,178 @@
+//! The state of one health check on this host.
+//!
+//! A check with `active_only` tests a server that does not run on a standby, so it counts as passing there. It moves
+//! through these phases:
+//!
+//! | Phase | Results | Next phase |
+//! |---|---|---|
+//! | Standby | None arrive. A host that lost the role with a failing check is held down, and then healthy again. | Starting, when the host becomes active |
+//! | Starting | Failures are ignored. | Running, after the first success or `start_period` |
+//! | Running | They count, as those of every other check do. | Standby, when the host stops being active |
+
+use onemac_config::Check;
+use onemac_core::health::{Change, Health, Rules};
+use onemac_core::time::Time;
+
+use super::{HELD_DOWN, NOT_YET_CHECKED, ROLE_STANDBY};
+
+/// A change that the core must be informed of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Update {
+    State(Change),
+    /// The check is still unhealthy, but for another reason.
+    Reason,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Standby,
+    Starting { until: Time },
+    Running,
+}
+
+pub(super) struct CheckState {
+    pub(super) check: Check,
+    pub(super) health: Health,
+    phase: Phase,
+    /// Last error of the check.
+    error: String,
+    /// Whether the reason last reported to the core is the hold-down rather than the last error.
+    held_down: bool,
+    /// Whether the core may still have an error from a previous check or a previous agent.
+    outdated: bool,
+}
+
+impl CheckState {
+    /// Starts tracking a check. `was_healthy` is the service's health so far, or `None` if that is not known.
+    pub(super) fn new(check: &Check, was_healthy: Option<bool>, now: Time) -> Self {
+        let health = match if check.active_only { Some(true) } else { was_healthy } {
+            // No check has found the service healthy yet, so its first failure does not indicate flapping.
+            Some(is_healthy) => {
+                Health::with_state(rules(check), is_healthy, Time::default()).resume_with(rules(check), now)
+            }
+            None => Health::new(rules(check), now),
+        };
+        CheckState {
+            check: check.clone(),
+            phase: if check.active_only { Phase::Standby } else { Phase::Running },
+            error: NOT_YET_CHECKED.into(),
+            held_down: false,
+            outdated: !health.is_healthy(),
+            health,
+        }
+    }
+
+    /// Continues with the settings from a new configuration, which must not change `active_only`.
+    pub(super) fn reconfigure(self, check: &Check, now: Time) -> Self {
+        let health = self.health.resume_with(rules(check), now);
+        CheckState { check: check.clone(), outdated: !health.is_healthy(), health, ..self }
+    }
+
+    /// Returns why the check keeps the service unhealthy, if it does.
+    pub(super) fn failure(&self) -> Option<&str> {
+        (!self.health.is_healthy()).then_some(if self.held_down { HELD_DOWN } else { &self.error })
+    }
+
+    /// Whether the check has to be run.
+    pub(super) fn is_scheduled(&self) -> bool {
+        self.phase != Phase::Standby
+    }
+
+    pub(super) fn record(&mut self, at: Time, result: Result<(), String>) -> Option<Update> {
+        match self.phase {
+            Phase::Standby => return None,
+            Phase::Starting { until } if result.is_err() && at < until => return None,
+            Phase::Starting { .. } => self.finish_starting(at),
+            Phase::Running => {}
+        }
+        let change = self.health.record_check(at, result.is_ok());
+        if let Err(error) = result {
+            self.error = if self.check.role { format!("{ROLE_STANDBY}{error}") } else { error };
+        }
+        if change.is_some() {
+            return self.note(change);
+        }
+        // Update the reason, or the other hosts would keep showing the old error or claim that the service responds.
+        let is_held_down = self.health.is_held_down(at);
+        let fails = !self.health.is_healthy() && self.health.is_failing();
+        let has_new_reason = if self.held_down { fails } else { is_held_down || (fails && self.outdated) };
+        has_new_reason.then(|| {
+            (self.held_down, self.outdated) = (is_held_down, false);
+            Update::Reason
+        })
+    }
+
+    /// Returns the time at which [`Self::tick`] is due.
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        match self.phase {
+            Phase::Standby => self.health.held_down_until(),
+            Phase::Starting { until } => Some(until),
+            Phase::Running => self.health.next_deadline(),
+        }
+    }
+
+    pub(super) fn tick(&mut self, now: Time) -> Option<Update> {
+        self.next_deadline().filter(|due| *due <= now)?;
+        match self.phase {
+            Phase::Standby => return self.assume_healthy(now),
+            Phase::Starting { .. } => self.finish_starting(now),
+            Phase::Running if self.health.is_healthy() => {
+                self.error = "the health check has stopped reporting results".into();
+            }
+            Phase::Running => {}
+        }
+        let change = self.health.tick(now);
+        self.note(change)
+    }
+
+    /// Records whether this host is active for the service.
+    pub(super) fn set_active(&mut self, now: Time, is_active: bool) -> Option<Update> {
+        if !self.check.active_only || is_active == self.is_scheduled() {
+            return None;
+        }
+        if is_active {
+            self.phase = Phase::Starting { until: now + self.check.start_period };
+            return self.assume_healthy(now);
+        }
+        self.phase = Phase::Standby;
+        if !self.health.is_healthy() {
+            self.health.restart_hold_down(now);
+        }
+        None
+    }
+
+    /// Whether only flap damping keeps the service unhealthy.
+    pub(super) fn is_held_down(&self, now: Time) -> bool {
+        self.health.is_held_down(now) || self.phase == Phase::Standby && !self.health.is_healthy()
+    }
+
+    pub(super) fn end_hold_down(&mut self, now: Time) -> Option<Update> {
+        if self.phase == Phase::Standby {
+            return self.assume_healthy(now);
+        }
+        self.health.end_hold_down(now);
+        self.tick(now)
+    }
+
+    /// The time since the start does not count as healthy, so a server that never comes up is damped more each time.
+    fn finish_starting(&mut self, now: Time) {
+        self.phase = Phase::Running;
+        self.health.assume_healthy(now);
+    }
+
+    fn assume_healthy(&mut self, now: Time) -> Option<Update> {
+        let change = (!self.health.is_healthy()).then_some(Change::BecameHealthy);
+        self.health.assume_healthy(now);
+        self.note(change)
+    }
+
+    fn note(&mut self, change: Option<Change>) -> Option<Update> {
+        let change = change?;
+        (self.held_down, self.outdated) = (false, false);
+        Some(Update::State(change))
+    }
+}
+
+fn rules(check: &Check) -> Rules {
+    Rules { interval: check.interval, fall: check.fall, rise: check.rise }
+}

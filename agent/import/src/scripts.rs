@@ -1,0 +1,248 @@
+//! Finds what would keep a check or a notify script from working under onemac. The importer and `onemac doctor` share this.
+//!
+//! Scripts are not parsed, but searched line by line for well-known commands. A finding is likely but not certain, and a
+//! script without findings may still fail.
+
+use std::path::Path;
+
+/// The command that turns on the systemd drop-in for scripts.
+pub const INSTALL_DROP_IN: &str =
+    "install -D -m 644 /usr/share/onemac/scripts.conf /etc/systemd/system/onemac.service.d/scripts.conf";
+/// The file that [`INSTALL_DROP_IN`] creates.
+pub(crate) const INSTALLED_DROP_IN: &str = "/etc/systemd/system/onemac.service.d/scripts.conf";
+
+/// Programs that run the script named among their arguments.
+const INTERPRETERS: [&str; 9] = ["sh", "bash", "dash", "zsh", "python", "python3", "perl", "sudo", "timeout"];
+/// Programs that fail or hang in the sandbox of the systemd unit.
+const RESTRICTED: [&str; 17] = [
+    "mail", "mailx", "sendmail", "mutt", "msmtp", "ssh", "scp", "rsync", "sudo", "su", "runuser", "lsof",
+    "fuser", "mount", "umount", "modprobe", "nohup",
+];
+/// Directories that `ProtectHome=` and `PrivateTmp=` hide.
+const HIDDEN: [&str; 4] = ["/root", "/home", "/tmp", "/var/tmp"];
+
+/// A file on the machine.
+#[derive(Clone, Debug)]
+pub struct File {
+    /// Whether the file can be executed.
+    pub is_executable: bool,
+    /// The contents, unless the file is a binary or cannot be read.
+    pub text: Option<String>,
+}
+
+/// Looks up a file by its absolute path, or a program by its name. Returns `None` if it does not exist.
+pub type FindFile = fn(&str) -> Option<File>;
+
+/// The reason why a command cannot be started.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CannotRun {
+    /// This program, script or interpreter does not exist.
+    Missing(String),
+    /// This file lacks the permission to be executed.
+    NotExecutable(String),
+}
+
+/// What a command and its script were found to do.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Analysis {
+    /// Why the command cannot be started, if it cannot.
+    pub cannot_run: Option<CannotRun>,
+    /// Whether it stops, kills, starts or restarts keepalived.
+    pub controls_keepalived: bool,
+    /// Whether it searches the host's addresses, as scripts do to find out if they run on the master.
+    pub searches_addresses: bool,
+    /// Something it does that the sandbox of the systemd unit prevents, phrased to follow "it".
+    pub needs_drop_in: Option<String>,
+}
+
+/// Examines a command. Without `find`, only the command line is examined.
+#[must_use]
+pub fn analyse(command: &[String], find: Option<FindFile>) -> Analysis {
+    let command = command.strip_prefix(&["/usr/bin/env".to_owned()]).unwrap_or(command);
+    let (script, cannot_run) = match find.map(|find| read_script(command, find)) {
+        Some(Ok(script)) => (script, None),
+        Some(Err(why)) => (String::new(), Some(why)),
+        None => (String::new(), None),
+    };
+    let text = format!("{}\n{script}", command.join(" "));
+    let lines = || text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
+    let commands = || lines().flat_map(simple_commands).filter(|words| !is_message(words));
+    Analysis {
+        cannot_run,
+        controls_keepalived: commands().any(|words| controls_keepalived(&words)),
+        searches_addresses: lines().any(searches_addresses),
+        needs_drop_in: commands()
+            .find_map(|words| restricted_program(&words))
+            .or_else(|| lines().find_map(restricted_file)),
+    }
+}
+
+/// Returns the text of the script that a command runs, which is empty for a binary.
+fn read_script(command: &[String], find: FindFile) -> Result<String, CannotRun> {
+    let Some((program, arguments)) = command.split_first() else { return Ok(String::new()) };
+    let require = |path: &str| find(path).ok_or_else(|| CannotRun::Missing(path.to_owned()));
+    let file = require(program)?;
+    if !file.is_executable {
+        return Err(CannotRun::NotExecutable(program.clone()));
+    }
+    if INTERPRETERS.contains(&base_name(program)) {
+        let script =
+            arguments.iter().find(|word| !word.starts_with(|c: char| c == '-' || c.is_ascii_digit()));
+        let script = script.and_then(|text| text.split([' ', ';', '|', '&', '>']).next());
+        let script = script.filter(|path| path.starts_with('/') && !path.contains(['$', '*']));
+        return Ok(script.map(require).transpose()?.and_then(|file| file.text).unwrap_or_default());
+    }
+    let text = file.text.unwrap_or_default();
+    let interpreter = text.strip_prefix("#!").and_then(|rest| rest.lines().next()?.split_whitespace().next());
+    interpreter.map(require).transpose()?;
+    Ok(text)
+}
+
+/// Splits a line at shell operators, and each part into words without quotes.
+fn simple_commands(line: &str) -> impl Iterator<Item = Vec<&str>> {
+    let line = line.split(" # ").next().unwrap_or_default();
+    line.split([';', '|', '&', '`']).map(|part| {
+        part.split(|c: char| c.is_whitespace() || "'\"(),[]".contains(c))
+            .filter(|word| !word.is_empty())
+            .collect()
+    })
+}
+
+/// Whether a command only prints its arguments.
+fn is_message(words: &[&str]) -> bool {
+    let program = words.iter().find(|word| !["then", "else", "do", "{"].contains(word));
+    program.is_some_and(|program| ["echo", "printf", "logger", "log", "print"].contains(&base_name(program)))
+}
+
+fn base_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
+}
+
+fn controls_keepalived(words: &[&str]) -> bool {
+    let has = |names: &[&str]| words.iter().any(|word| names.contains(&base_name(word)));
+    // Signal 0 only tests whether the process exists.
+    let kills = has(&["kill", "killall", "pkill"]) && !has(&["-0"]);
+    has(&["keepalived", "keepalived.service", "keepalived.pid"])
+        && (kills || has(&["stop", "start", "restart"]))
+}
+
+fn searches_addresses(line: &str) -> bool {
+    let lists_addresses = |words: Vec<&str>| {
+        let mut rest = words.iter().skip_while(|word| base_name(word) != "ip").skip(1);
+        rest.find(|word| !word.starts_with('-')).is_some_and(|object| "address".starts_with(object))
+    };
+    line.contains("grep") && simple_commands(line).any(lists_addresses)
+}
+
+fn restricted_program(words: &[&str]) -> Option<String> {
+    let has_flag_p =
+        || words.iter().any(|word| word.starts_with('-') && !word.starts_with("--") && word.contains('p'));
+    let mut programs = words.iter().enumerate().filter(|(index, _)| {
+        let leads = |word: &&str| {
+            ["if", "then", "else", "do", "!", "{", "exec", "-c"].contains(word) || word.ends_with('$')
+        };
+        *index == 0 || leads(&words[index - 1])
+    });
+    programs.find_map(|(index, word)| match base_name(word) {
+        name if RESTRICTED.contains(&name) => Some(format!("runs `{name}`")),
+        name @ ("ss" | "netstat") if has_flag_p() => Some(format!("runs `{name} -p`")),
+        "pidof" if words.get(index + 1).is_some_and(|path| path.starts_with('/')) => {
+            Some("runs `pidof` with a path".into())
+        }
+        _ => None,
+    })
+}
+
+fn restricted_file(line: &str) -> Option<String> {
+    let mut paths = line.split(|c: char| c.is_whitespace() || "'\"=<>".contains(c));
+    if let Some(hidden) = paths.find_map(|path| HIDDEN.into_iter().find(|it| Path::new(path).starts_with(it)))
+    {
+        return Some(format!("uses {hidden}"));
+    }
+    let mut targets = line.split('>').skip(1).chain(line.split("tee ").skip(1));
+    let is_file = |target: &str| {
+        let target = target.trim_start_matches("-a ").trim_start_matches([' ', '"']);
+        target.starts_with(['/', '$'])
+            && !target.starts_with("/dev/")
+            && !target.starts_with("/proc/sys/net/")
+    };
+    targets.any(is_file).then(|| "writes to a file".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn line(text: &str) -> Analysis {
+        analyse(&["/bin/sh".into(), "-c".into(), text.into()], None)
+    }
+
+    #[test]
+    fn finds_commands_that_control_keepalived() {
+        for text in [
+            "pidof nginx || systemctl stop keepalived.service",
+            "if [ $n -eq 0 ]; then /etc/init.d/keepalived stop; fi",
+            "killall keepalived",
+            "kill $(cat /run/keepalived.pid)",
+            "true\nos.system('service keepalived restart')",
+        ] {
+            assert!(line(text).controls_keepalived, "{text}");
+        }
+        for text in [
+            "true\n# systemctl stop keepalived",
+            "true\nlogger 'cannot stop keepalived'",
+            "killall -0 keepalived",
+            "/etc/keepalived/notify.sh stop",
+            "systemctl stop nginx; pidof keepalived",
+        ] {
+            assert!(!line(text).controls_keepalived, "{text}");
+        }
+    }
+
+    #[test]
+    fn finds_what_the_sandbox_prevents() {
+        for (text, expected) in [
+            ("true\necho up | /usr/bin/mail -s up root", Some("runs `mail`")),
+            ("n=$(ss -ltnp | grep -c nginx)", Some("runs `ss -p`")),
+            ("pidof /usr/sbin/nginx", Some("runs `pidof` with a path")),
+            ("date >> \"$LOG\"", Some("writes to a file")),
+            ("date | tee -a /var/log/state", Some("writes to a file")),
+            ("test -f /tmp/up", Some("uses /tmp")),
+            ("ss -ltn | grep -q :80 >/dev/null 2>&1", None),
+            ("systemctl is-active ssh && pidof mail", None),
+            ("/opt/tmp/check /rooted", None),
+        ] {
+            assert_eq!(line(text).needs_drop_in.as_deref(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn finds_a_search_for_the_vip() {
+        assert!(line("if ip -4 addr show eth0 | grep -q $VIP; then :; fi").searches_addresses);
+        assert!(!line("ip route | grep -q default").searches_addresses);
+    }
+
+    #[test]
+    fn reads_the_script_behind_a_command() {
+        let find: FindFile = |path| {
+            let (is_executable, text) = match path {
+                "/bin/sh" | "bash" => (true, None),
+                "/plain" => (false, Some("pkill keepalived")),
+                "/python2" => (true, Some("#!/usr/bin/python2\n")),
+                _ => return None,
+            };
+            Some(File { is_executable, text: text.map(String::from) })
+        };
+        let of =
+            |command: &str| analyse(&command.split(' ').map(String::from).collect::<Vec<_>>(), Some(find));
+        assert!(of("/usr/bin/env bash /plain").controls_keepalived);
+        assert_eq!(of("/plain").cannot_run, Some(CannotRun::NotExecutable("/plain".into())));
+        for (command, missing) in [
+            ("/usr/bin/env killall", "killall"),
+            ("/bin/sh /gone", "/gone"),
+            ("/python2", "/usr/bin/python2"),
+        ] {
+            assert_eq!(of(command).cannot_run, Some(CannotRun::Missing(missing.into())));
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Examines the commands of checks and hooks, and the interfaces that services track, without running anything. A role
+//! hook would otherwise fail for the first time during a failover.
+
+use std::fs;
+use std::io::{ErrorKind, Read};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use nix::net::if_::if_nametoindex;
+use onemac_checks::{COMMAND_PATH, is_unaffected, look_up_user};
+use onemac_config::{CheckKind, Service};
+use onemac_import::scripts::{Analysis, CannotRun, File, INSTALL_DROP_IN, analyse};
+
+use super::unit::Unit;
+use super::{Report, Site};
+use crate::config::instance::names;
+
+/// How much of a script is examined.
+const MAX_SCRIPT_BYTES: u64 = 256 << 10;
+
+pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
+    let mut hooks = Vec::new();
+    for service in &site.config.services {
+        let name = &service.name;
+        check_health_checks(report, service);
+        let hook = |hook: &'_ onemac_config::RoleHook| (hook.command.clone(), hook.user.clone());
+        hooks
+            .extend(service.role_hooks.iter().map(|it| (format!("a role hook of service {name}"), hook(it))));
+        for interface in service.track_interfaces.iter().filter(|it| if_nametoindex(it.as_str()).is_err()) {
+            report.note(
+                format!("service {name} tracks the interface {interface}, which does not exist"),
+                "this host counts as unhealthy for the service until that interface is up",
+                "correct `track_interfaces`, unless the interface is created later",
+            );
+        }
+    }
+    if !site.config.on_event.is_empty() {
+        hooks.push(("the `on_event` command".into(), (site.config.on_event.clone(), None)));
+    }
+    for (name, (command, user)) in hooks {
+        let analysis = analyse(&command, Some(find_program));
+        if let Some((why, advice)) = start_problem(&analysis, user.as_deref()) {
+            report.bad(format!("{name} cannot run"), why, advice);
+            continue;
+        }
+        let program = command.iter().find(|word| *word != "/usr/bin/env").map_or("", String::as_str);
+        report.good(format!("{program} exists, for {name}"), "hooks are not run by this command");
+        if analysis.controls_keepalived {
+            let why = "that has no effect on onemac, and a keepalived that is started again would compete for the VIPs";
+            report.note(
+                format!("{name}, {program}, stops or restarts keepalived"),
+                why,
+                "remove that command",
+            );
+        }
+        if !unit.is_some_and(Unit::is_sandboxed) || is_unaffected(&command) {
+            continue;
+        }
+        let what = format!("{name}, {program}, runs in the sandbox of the systemd unit");
+        match analysis.needs_drop_in {
+            // A running agent reports the hooks that do fail, so a guess is not counted against it.
+            Some(reason) => {
+                report.add(
+                    site.agent.is_none(),
+                    what,
+                    format!("it {reason}, which the sandbox prevents"),
+                    drop_in_advice(),
+                );
+            }
+            None if site.agent.is_none() => {
+                report.note(
+                    what,
+                    "a hook cannot write files, send mail, or use ssh or sudo there",
+                    format!("if it does, {}", drop_in_advice()),
+                );
+            }
+            None => {}
+        }
+    }
+}
+
+fn check_health_checks(report: &mut Report, service: &Service) {
+    let own = service.check.iter().enumerate().map(|(index, check)| (check_name(service, index), check));
+    let of_servers = service.backends.iter().flat_map(|backends| {
+        backends.check.iter().chain(backends.servers.iter().filter_map(|server| server.check.as_ref()))
+    });
+    let of_servers =
+        of_servers.map(|check| (format!("a check for the real servers of service {}", service.name), check));
+    for (name, check) in own.chain(of_servers) {
+        let CheckKind::Exec { command, user } = &check.kind else { continue };
+        let analysis = analyse(command, Some(find_program));
+        if let Some((why, advice)) = start_problem(&analysis, user.as_deref()) {
+            report.bad(
+                format!("{name} cannot run"),
+                why,
+                format!("{advice}; or remove the check, which keepalived would ignore"),
+            );
+        } else if analysis.controls_keepalived {
+            report.bad(
+                format!("{name} stops or restarts keepalived, which causes no failover under onemac"),
+                "only the exit status of a check counts",
+                "copy the script, replace that command with `exit 1`, and enter the copy as the check's `command`",
+            );
+        }
+    }
+}
+
+/// Returns how messages refer to a service's check with this index.
+pub fn check_name(service: &Service, index: usize) -> String {
+    match service.check.len() {
+        1 => format!("the check of service {}", service.name),
+        _ => format!("check {} of service {}", index + 1, service.name),
+    }
+}
+
+pub fn drop_in_advice() -> String {
+    let unit = &names().unit;
+    let command = INSTALL_DROP_IN.replace("onemac.service.d", &format!("{unit}.service.d"));
+    format!(
+        "lift the sandbox on every host with `{command}`; a running agent also needs `systemctl daemon-reload` and `systemctl restart {unit}`"
+    )
+}
+
+/// Whether a check's command can be started, and is not known to disturb a running keepalived.
+pub fn can_be_tried(command: &[String], user: Option<&str>) -> bool {
+    let analysis = analyse(command, Some(find_program));
+    start_problem(&analysis, user).is_none() && !analysis.controls_keepalived
+}
+
+/// Returns why a command cannot be started, and how to fix that.
+fn start_problem(analysis: &Analysis, user: Option<&str>) -> Option<(String, &'static str)> {
+    match &analysis.cannot_run {
+        Some(CannotRun::Missing(file)) => Some((
+            format!("`{file}` does not exist"),
+            "install it, and give each argument as a separate entry of `command`",
+        )),
+        Some(CannotRun::NotExecutable(file)) => {
+            Some((format!("`{file}` is not an executable file"), "make it executable with `chmod +x`"))
+        }
+        None => Some((look_up_user(user?).err()?, "create the user, or correct `user`")),
+    }
+}
+
+/// Looks up a file by its path, or a program by its name on the `PATH` that commands get.
+pub fn find_program(name: &str) -> Option<File> {
+    if name.contains('/') {
+        return inspect(&Path::new("/").join(name));
+    }
+    COMMAND_PATH.split(':').find_map(|directory| inspect(&Path::new(directory).join(name)))
+}
+
+fn inspect(path: &Path) -> Option<File> {
+    let metadata = match fs::metadata(path) {
+        Ok(metadata) => metadata,
+        // An unprivileged user may be unable to look.
+        Err(error) => {
+            return (error.kind() == ErrorKind::PermissionDenied)
+                .then_some(File { is_executable: true, text: None });
+        }
+    };
+    let mut bytes = Vec::new();
+    let is_read = metadata.is_file()
+        && fs::File::open(path).and_then(|file| file.take(MAX_SCRIPT_BYTES).read_to_end(&mut bytes)).is_ok();
+    Some(File {
+        is_executable: metadata.is_file() && metadata.permissions().mode() & 0o111 != 0,
+        text: (is_read && !bytes.contains(&0)).then(|| String::from_utf8_lossy(&bytes).into_owned()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_missing_commands_and_users() {
+        let problem = |command: &[&str], user: Option<&str>| {
+            let command: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
+            start_problem(&analyse(&command, Some(find_program)), user).map(|(why, _)| why)
+        };
+        assert_eq!(problem(&["/bin/sh"], Some("root")), None);
+        assert_eq!(problem(&["/usr/bin/env", "sh"], Some("54321")), None);
+        assert_eq!(problem(&["/bin/sh master"], None).unwrap(), "`/bin/sh master` does not exist");
+        assert_eq!(
+            problem(&["/usr/bin/env", "no-such-tool"], None).unwrap(),
+            "`no-such-tool` does not exist"
+        );
+        assert_eq!(problem(&["/etc/passwd"], None).unwrap(), "`/etc/passwd` is not an executable file");
+        assert_eq!(
+            problem(&["/bin/sh"], Some("no-such-user")).unwrap(),
+            "user no-such-user does not exist in /etc/passwd; for an LDAP or NIS user, give the numeric ID"
+        );
+    }
+}
