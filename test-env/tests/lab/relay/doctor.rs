@@ -26,7 +26,9 @@ fn recommends_relay_mode_only_if_the_network_does_not_flood() -> Result<()> {
     wait_finding(&lab, lab.host(1), 0, &["the agent is running"])?;
     ensure!(!lab.host(1).onemac(&["doctor"])?.stdout.contains("link: relay"));
     lab.switch().make_strict(lab.hosts())?;
-    lab.hosts().iter().try_for_each(|host| wait_finding(&lab, host, 1, &["cannot flood", "`link: relay`"]))
+    lab.hosts().iter().try_for_each(|host| {
+        wait_finding(&lab, host, 1, &["cannot flood", "`link: relay`", "systemctl stop"])
+    })
 }
 
 #[test]

@@ -2,10 +2,13 @@
 
 mod bgp;
 mod clients;
+mod cloud;
 mod directors;
 mod doctor;
 mod failures;
+mod frames;
 mod gateways;
+mod hypervisors;
 pub mod misdirected;
 mod networks;
 mod operations;
@@ -13,8 +16,9 @@ mod operations;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use onemac_test_env::dns::Prober;
+use onemac_test_env::tcp::ConnectionPool;
 use onemac_test_env::{Host, Lab, Plan, addr};
 
 const EVERY: Duration = Duration::from_millis(100);
@@ -38,4 +42,52 @@ fn receiver(host: &Host, vip: IpAddr) -> Result<String> {
 /// Returns whether the router sends a VIP's traffic to `host`.
 fn router_uses(lab: &Lab, vip: IpAddr, host: &Host) -> Result<bool> {
     Ok(lab.router().ip(&format!("neigh show {vip}"))?.contains(&host.mac()))
+}
+
+/// Waits until a host's status has a warning that contains all of `words`.
+fn wait_warning(lab: &Lab, host: &Host, words: &[&str]) -> Result<()> {
+    let found = || {
+        let warnings = host.agent_status()?["warnings"].take();
+        let mut each = warnings.as_array().into_iter().flatten().map(ToString::to_string);
+        ensure!(each.any(|warning| words.iter().all(|word| warning.contains(word))), "{warnings:#}");
+        Ok(true)
+    };
+    lab.wait_until(&format!("{} warns of {words:?}", host.name()), PATIENCE, found).map(drop)
+}
+
+/// Waits until the relay test has this result between all hosts, and no host has a warning.
+fn wait_clean(lab: &Lab, result: &str) -> Result<()> {
+    let is_clean = || {
+        for host in lab.hosts() {
+            let status = host.agent_status()?;
+            let mut peers =
+                status["hosts"].as_array().into_iter().flatten().filter(|it| it["name"] != host.name());
+            ensure!(peers.all(|peer| peer["relay_test"] == result), "{:#}", status["hosts"]);
+            ensure!(status["warnings"] == serde_json::json!([]), "{:#}", status["warnings"]);
+        }
+        Ok(true)
+    };
+    lab.wait_until(&format!("no warnings, and the result `{result}`"), PATIENCE, is_clean).map(drop)
+}
+
+/// Waits until the hosts have run for long enough to report missing layer 2 heartbeats, which takes 100 of them.
+fn wait_for_segment_check() {
+    std::thread::sleep(Duration::from_secs(11));
+}
+
+/// Waits until every connection of the pool has been reset.
+fn wait_reset(lab: &Lab, pool: &ConnectionPool) -> Result<()> {
+    let is_reset = || {
+        let report = pool.report();
+        ensure!(report.reset == pool.connections().len(), "{report}");
+        Ok(true)
+    };
+    lab.wait_until("all connections are reset", PATIENCE, is_reset).map(drop)
+}
+
+/// Waits for another echo on every connection of the pool.
+fn wait_for_echoes(lab: &Lab, pool: &ConnectionPool) -> Result<()> {
+    let so_far = pool.connections().iter().map(|it| it.answered).max().unwrap_or(0);
+    let have_echoes = || Ok(pool.connections().iter().all(|it| it.answered > so_far));
+    lab.wait_until("echoes on all connections", PATIENCE, have_echoes).map(drop)
 }

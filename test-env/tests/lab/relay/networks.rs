@@ -1,10 +1,10 @@
-//! Routers that use ECMP, and switches that filter by source address or flood after all.
+//! Routers that use ECMP, and switches that flood after all.
 
 use anyhow::{Result, ensure};
 use onemac_test_env::tcp::{ConnectionPool, Load};
 use onemac_test_env::{Host, Lab};
 
-use super::{PATIENCE, VIPS, plan, prober};
+use super::{VIPS, plan, prober, wait_for_echoes};
 
 #[test]
 #[ignore = "needs root"]
@@ -19,36 +19,15 @@ fn ecmp_rehash_breaks_no_connection() -> Result<()> {
     route_via(lab.hosts())?;
     lab.wait_served("with ECMP", &["h1", "h2", "h3"])?;
     let pool = ConnectionPool::open_with(lab.clients(), Load::with_connections(60))?;
-    let wait_for_echoes = || {
-        let so_far = pool.connections().iter().map(|it| it.answered).max().unwrap_or(0);
-        lab.wait_until("echoes on all connections", PATIENCE, || {
-            Ok(pool.connections().iter().all(|it| it.answered > so_far))
-        })
-    };
-    wait_for_echoes()?;
+    wait_for_echoes(&lab, &pool)?;
     // The drained host keeps its connections, whichever host their packets arrive at.
     ensure!(lab.host(2).onemac(&["drain"])?.code == 0);
     lab.wait_settled()?;
     for hosts in [&lab.hosts()[..1], &lab.hosts()[1..], lab.hosts()] {
         route_via(hosts)?;
-        wait_for_echoes()?;
+        wait_for_echoes(&lab, &pool)?;
     }
     pool.close()?.ensure_unbroken("after rehashing")
-}
-
-#[test]
-#[ignore = "needs root"]
-fn single_mode_works_behind_a_source_address_filter() -> Result<()> {
-    let mut plan = plan(2);
-    plan.config.more += "services: [{ name: default, mode: single, hosts: [h2, h1] }]\n";
-    let lab = Lab::build(&plan)?;
-    lab.switch().filter_source_addresses(lab.hosts())?;
-    lab.start_nameservers()?;
-    lab.start_agents()?;
-    lab.wait_settled()?;
-    lab.wait_served("by the active host", &["h2"])?;
-    ensure!(lab.host(2).onemac(&["drain"])?.code == 0);
-    lab.wait_served("by the standby host", &["h1"]).map(drop)
 }
 
 /// A switch floods frames for a MAC address that it has not learned.

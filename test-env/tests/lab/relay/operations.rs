@@ -9,7 +9,7 @@ use onemac_test_env::tcp::Load;
 use onemac_test_env::tcp::trial::{self, Traffic};
 use onemac_test_env::{Lab, Plan, addr};
 
-use super::{EVERY, PATIENCE, plan, prober, receiver};
+use super::{EVERY, PATIENCE, plan, prober, receiver, wait_warning};
 
 const PLANNED: [Kind; 7] =
     [Kind::Drain, Kind::Resume, Kind::Leave, Kind::Join, Kind::Reload, Kind::Restart, Kind::Upgrade];
@@ -100,9 +100,9 @@ fn stopping_host_relays_until_the_router_has_moved() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn stopping_host_relays_for_at_most_drain_timeout() -> Result<()> {
+fn stopping_host_relays_for_at_most_stop_timeout() -> Result<()> {
     let mut plan = Plan::hosts(2).link("relay");
-    plan.config.more += "timing: { lease: 3s, drain_timeout: 3s }\n";
+    plan.config.more += "timing: { lease: 3s, stop_timeout: 3s }\n";
     let lab = Lab::start(&plan)?;
     let stopping = lab.host(1);
     lab.router().ip(&format!("route add {} via {}", addr::VIP4, stopping.v4()))?;
@@ -110,4 +110,30 @@ fn stopping_host_relays_for_at_most_drain_timeout() -> Result<()> {
     stopping.signal_agent(Signal::SIGTERM)?;
     ensure!(stopping.wait_agent_exit(PATIENCE)?.success());
     Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn drain_waits_until_the_router_has_moved() -> Result<()> {
+    let lab = Lab::start(&plan(2))?;
+    let (drained, other) = (lab.host(1), lab.host(2));
+    let pin = |mac: String| {
+        lab.router().ip(&format!("neigh replace {} lladdr {mac} dev eth0 nud permanent", addr::VIP4))
+    };
+    pin(drained.mac())?;
+    let _watch = prober(&lab).watch(EVERY)?;
+    std::thread::scope(|scope| {
+        let commands =
+            [drained, other].map(|host| scope.spawn(|| host.onemac(&["drain", "--host", "h1", "--wait"])));
+        let warned = wait_warning(&lab, other, &["h1: VIP traffic still arrives", "gratuitous ARP"]);
+        let has_ended_early = commands.iter().any(|command| command.is_finished());
+        pin(other.mac())?;
+        warned?;
+        ensure!(!has_ended_early, "`drain --wait` ended while h1 was relaying");
+        for command in commands {
+            let output = command.join().map_err(|_| anyhow::anyhow!("the thread has panicked"))??;
+            ensure!(output.code == 0, "{output:?}");
+        }
+        Ok(())
+    })
 }

@@ -30,7 +30,7 @@ codes! {
          cannot flood, use `link: relay`. Also check storm control, VLANs, reverse path filtering, and that the \
          firewall allows the gossip port on the VIPs.";
 
-    RELAYED_PACKETS_DROPPED "relayed-packets-dropped" []
+    RELAYED_PACKETS_DROPPED "relayed-packets-dropped" ["relayed packets dropped"]
         "The network drops relayed packets"
         "With `link: relay`, one host passes clients' packets on to the others. Test packets show that the network \
          drops them, either because they keep the client's source address, or because a stateful firewall does not \
@@ -39,7 +39,7 @@ codes! {
          relays nothing. A firewall outside the hosts must admit the test addresses 192.0.0.8 and 100::8 like any \
          client.";
 
-    TRAFFIC_NOT_MOVED "traffic-not-moved" []
+    TRAFFIC_NOT_MOVED "traffic-not-moved" ["traffic not moved"]
         "VIP traffic still arrives at a host that is out of service"
         "With `link: relay`, a router keeps sending VIP traffic to a host that is drained or stopping. The host \
          relays it, so clients are served, but only for as long as that host is running. In a routed cloud, the \
@@ -47,7 +47,7 @@ codes! {
         "Clear the router's ARP and neighbour entries for the VIPs, and let it accept gratuitous ARP. Move any route \
          or floating address that points to the host.";
 
-    LRO_ENABLED "lro-enabled" []
+    LRO_ENABLED "lro-enabled" ["LRO"]
         "Large receive offload cannot be turned off"
         "With `link: relay`, the agent turns off large receive offload (LRO), because packets that the NIC has merged \
          cannot be relayed. That has failed, so uploads to the other hosts may be very slow."

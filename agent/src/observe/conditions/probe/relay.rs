@@ -47,8 +47,8 @@ fn platform_fix(cause: Cause) -> Option<String> {
 
 /// Describes an outage of the clients whose packets are relayed.
 pub fn dropped(cause: Cause, hosts: &[String], services: &[String]) -> Text {
-    let standby = "run active/standby, which relays nothing: put `{ name: default, mode: single }` in `services`, give \
-                   any other service `follows: default`, and run `onemac apply`";
+    let standby = "run active/standby with `mode: single`, which relays nothing: put `{ name: default, mode: single }` \
+                   in `services`, give any other service `follows: default`, and run `onemac apply`";
     Text::new(
         format!(
             "{}, so some clients of these services get no reply: {}",

@@ -1,0 +1,87 @@
+//! Follows docs/how-to/routed-clouds.md in a model of a routed cloud.
+//!
+//! No frame passes between the hosts. The router answers ARP for every address and routes between them, and the ports
+//! filter by source address. The floating address is a route, which the role hook changes.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use anyhow::{Context, Result, ensure};
+use onemac_test_env::tcp::ConnectionPool;
+use onemac_test_env::{Host, Lab};
+
+use super::{VIPS, plan, wait_clean, wait_for_segment_check, wait_reset, wait_warning};
+
+const GUIDE: &str = include_str!("../../../../docs/how-to/routed-clouds.md");
+const HOOK: &str = "/usr/local/sbin/claim-vip";
+
+fn start() -> Result<Lab> {
+    let lab = Lab::build(&plan(2))?;
+    let services = GUIDE.split_once("\nservices:\n").and_then(|(_, rest)| rest.split_once("```"));
+    let hook = lab.dir().join("claim-vip");
+    let mut config = lab.config().clone();
+    config.more += "services:\n";
+    config.more += &services.context("the guide has no services")?.0.replace(HOOK, &hook.to_string_lossy());
+    // The hosts share a file system, so the hook finds its host's addresses in the network namespace.
+    let script = format!(
+        "#!/bin/sh -e\nset -- $(ip -o address show dev eth0 scope global | sed 's|.*inet6* \\([^/]*\\)/.*|\\1|')\n\
+         ip -n {router} route replace {} via $1\nip -n {router} route replace {} via $2\n",
+        VIPS[0],
+        VIPS[1],
+        router = lab.router().name()
+    );
+    fs::write(&hook, script)?;
+    fs::set_permissions(&hook, fs::Permissions::from_mode(0o755))?;
+    lab.switch().partition(&["h1"], &["h2"], "")?;
+    lab.switch().filter_source_addresses(lab.hosts())?;
+    lab.router().sysctl(&[
+        ("net.ipv4.conf.eth0.proxy_arp_pvlan", "1"),
+        ("net.ipv4.neigh.eth0.proxy_delay", "0"),
+        ("net.ipv4.conf.all.send_redirects", "0"),
+        ("net.ipv4.conf.eth0.send_redirects", "0"),
+    ])?;
+    lab.hosts().iter().try_for_each(|host| host.write_config(&config))?;
+    lab.start_nameservers()?;
+    lab.start_echo_servers()?;
+    lab.host(1).start_agent()?;
+    lab.wait_served("by the first host", &["h1"])?;
+    lab.host(2).start_agent()?;
+    lab.wait_settled()?;
+    Ok(lab)
+}
+
+fn run(host: &Host, arguments: &[&str]) -> Result<()> {
+    let output = host.onemac(arguments)?;
+    ensure!(output.code == 0, "{arguments:?} on {}: {output:?}", host.name());
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn floating_address_follows_a_drain_and_a_failure_without_warnings() -> Result<()> {
+    let lab = start()?;
+    wait_for_segment_check();
+    lab.wait_served("by the active host", &["h1"])?;
+    wait_clean(&lab, "routed")?;
+    lab.hosts().iter().try_for_each(|host| run(host, &["doctor"]))?;
+
+    let pool = ConnectionPool::open(&lab, 20)?;
+    run(lab.host(1), &["drain"])?;
+    wait_reset(&lab, &pool)?;
+    run(lab.host(1), &["drain", "--wait"])?;
+    lab.wait_served("after the drain", &["h2"])?;
+    run(lab.host(1), &["resume"])?;
+    wait_clean(&lab, "routed")?;
+
+    lab.host(2).power_off()?;
+    lab.wait_served("after the failure", &["h1"]).map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn floating_address_on_the_standby_is_reported() -> Result<()> {
+    let lab = start()?;
+    lab.router().ip(&format!("route replace {} via {}", VIPS[0], lab.host(2).v4()))?;
+    let _clients = super::prober(&lab).watch(super::EVERY)?;
+    wait_warning(&lab, lab.host(1), &["h2: the network routes VIP traffic to this host", "role hook"])
+}
