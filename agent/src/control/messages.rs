@@ -272,6 +272,13 @@ pub struct Host {
     /// Whether the host receives no client traffic while other hosts do, which makes it release its slices.
     #[serde(rename = "blind")]
     pub no_delivery: bool,
+    /// With `link: relay`, whether the packets that the host relays to the local host arrive: `passed`, or the reason why
+    /// they do not. `None` until that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub relay_test: Option<String>,
+    /// With `link: relay`, whether the host is drained but routers may still be sending VIP traffic to it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub still_relaying: bool,
     /// Number of slices that the host reports as accepted, by service.
     pub slices: BTreeMap<String, u32>,
     /// Number of slices that have been handed over but may still have connections on the host.

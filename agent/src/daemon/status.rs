@@ -165,6 +165,9 @@ impl Snapshot<'_> {
             last_frame_ms: wire_heard.map(|at| self.now.since(at).as_millis() as u64),
             seen_ms: self.probes.seen_ms(self.now, &h.name),
             no_delivery: living.is_some_and(|report| report.no_delivery),
+            relay_test: self.probes.relay_test(self.now, &h.name),
+            still_relaying: living.is_some_and(|report| report.state == HostState::Draining)
+                && self.probes.has_vip_traffic(self.now, &h.name, &self.context.host.name),
             slices: services.map(|service| (service.clone(), count(&service))).collect(),
             moving: living.map_or(0, |report| report.moving.values().map(SliceSet::len).sum()),
             connections: left.connections,

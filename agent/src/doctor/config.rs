@@ -196,7 +196,8 @@ impl Site<'_> {
                 report.note("the default route was not checked", error.to_string(), "check `ip route`")
             }
         }
-        if ethtool::is_enabled(name, ethtool::LRO) {
+        // In relay mode, the agent turns it off.
+        if self.config.link != onemac_config::Link::Relay && ethtool::is_enabled(name, ethtool::LRO) {
             report.note(
                 format!("{name} has large receive offload (LRO) enabled"),
                 "merged packets cannot be relayed to another host while a slice moves",
@@ -223,7 +224,7 @@ impl Site<'_> {
             None => self.check_start(report, links, service).await,
             Some(agent) => {
                 self.check_vip_conflicts(report, links, service, agent).await;
-                super::source_filter::check(report, self.config, service, agent);
+                super::relay::check(report, agent);
             }
         }
         firewall::check(report, self, service, links).await;

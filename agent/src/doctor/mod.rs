@@ -13,8 +13,8 @@ mod listeners;
 mod machine;
 mod process;
 mod rehearsal;
+mod relay;
 mod site;
-mod source_filter;
 mod unit;
 
 use std::net::IpAddr;

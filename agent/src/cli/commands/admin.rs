@@ -146,6 +146,10 @@ fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>)
         let is_wanted = |moving: &&MovingSlice| service.is_none_or(|service| service == moving.service);
         let found: Vec<MovingSlice> = status.moving.iter().filter(is_wanted).cloned().collect();
         let text = match owned {
+            0 if moving == 0 && row.still_relaying => format!(
+                "waiting for VIP traffic to stop arriving at {name}; if it goes on, clear the router's ARP and neighbour \
+                 entries for the VIPs"
+            ),
             0 if moving == 0 => {
                 drop(progress);
                 println!(

@@ -27,6 +27,8 @@ impl Driver {
             self.relay.update_routes(clock::now(), &self.context, &self.agent, &self.path, &self.kernel);
         }
         self.relay.tick(clock::now(), &self.context, &self.agent, &self.path, &self.kernel);
+        let Self { relay, context, agent, probes, connections, .. } = self;
+        relay.apply_test_results(clock::now(), context, agent, probes, &mut connections.scanner);
         self.connections.scanner.schedule_if_needed(&self.agent);
         self.run_housekeeping();
         self.transports.publish_if_stable(clock::now()).await;
