@@ -197,7 +197,7 @@ LAB_PACKAGES=(coreutils util-linux mount iproute2 nftables knot knot-dnsutils)
 # tmux and chromium-headless-shell: what `onemac top` and the page show.
 # shellcheck disable=SC2034 # used by test-env/test
 TEST_PACKAGES=(
-    clang hostname psmisc
+    clang hostname psmisc xfsprogs
     conntrack iptables iputils-ping dnsperf systemd ufw procps firewalld dbus-daemon openssl curl
     nsd bind9 bind9-utils pdns-server pdns-backend-bind unbound nginx postfix rsyslog wireguard-tools wireguard-go
     ipvsadm keepalived bird2 prometheus

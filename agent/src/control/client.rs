@@ -60,11 +60,11 @@ async fn parse_response<T: DeserializeOwned>(
 ) -> Result<T> {
     let asked = tokio::time::timeout(RESPONSE_TIMEOUT, answer).await;
     let body = asked.map_err(|_| {
-        failed!(
-            "the agent in {} is not responding: it is suspended or hung (this host stops accepting VIP traffic when its \
-             lease expires)",
+        Failure::Unconfirmed(format!(
+            "the agent in {} is not responding: it is suspended, hung or waiting for its disk (a hung agent's host stops \
+             accepting VIP traffic when its lease expires)",
             run_dir.display()
-        )
+        ))
     })??;
     serde_json::from_slice(&body).map_err(|e| {
         failed!("cannot parse the agent's response: {e}; the agent and this binary may be different versions")
@@ -85,7 +85,7 @@ async fn send(run_dir: &Path, request: Builder, body: Bytes) -> Result<Bytes> {
             crate::config::instance::names().unit
         )),
     })?;
-    let lost = |e: hyper::Error| failed!("the connection to the agent was lost: {e}");
+    let lost = |e: hyper::Error| Failure::Unconfirmed(format!("the connection to the agent was lost: {e}"));
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
     tokio::spawn(connection);
@@ -97,6 +97,10 @@ async fn send(run_dir: &Path, request: Builder, body: Bytes) -> Result<Bytes> {
         StatusCode::OK => Ok(body),
         StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST => {
             Err(Failure::usage(String::from_utf8_lossy(&body)))
+        }
+        // An agent that exits drops its commands, whether or not they have taken effect.
+        StatusCode::GATEWAY_TIMEOUT | StatusCode::SERVICE_UNAVAILABLE => {
+            Err(Failure::Unconfirmed(String::from_utf8_lossy(&body).into()))
         }
         _ => Err(Failure::failed(String::from_utf8_lossy(&body))),
     }

@@ -167,6 +167,7 @@ async fn command(to: Queue, question: impl FnOnce(ReplySender) -> ControlRequest
     match dispatch(to, question).await {
         Ok(Ok(message)) => Json(CommandResponse { message }).into_response(),
         Ok(Err(Failure::Usage(why) | Failure::File(why))) => (StatusCode::BAD_REQUEST, why).into_response(),
+        Ok(Err(Failure::Unconfirmed(why))) => (StatusCode::GATEWAY_TIMEOUT, why).into_response(),
         Ok(Err(why)) => (StatusCode::CONFLICT, why.to_string()).into_response(),
         Err(_) => shutting_down(),
     }

@@ -2,6 +2,7 @@
 
 mod activation;
 mod config;
+mod config_jobs;
 mod inputs;
 mod outputs;
 mod requests;
@@ -147,6 +148,7 @@ impl Driver {
                     lists.iter().for_each(|(host, list)| self.transports.send(host, list));
                     self.handle(Input::Scanned(scan));
                 },
+                Some(result) = self.requests.config.next(), if is_installed => self.continue_job(result.map_err(cannot!("access the config file"))?),
                 Some(Ok(checked)) = self.requests.restart.checks.join_next() => self.requests.restart.decide(clock::now(), checked),
             }
             self.finish_iteration().await;

@@ -294,6 +294,7 @@ async fn serve(
         relay: relay::Relay::default(),
         context,
     };
+    driver.sync_config_files();
     driver.update_network_info();
     driver.reconfigure_services(continued)?;
     // The configuration may have revoked some operator overrides, and a resuming agent may have more state to save.

@@ -24,10 +24,14 @@ impl Peer<'_> {
     }
 }
 
-/// Rereads the secret file. Returns an error if this host cannot safely switch to it.
-pub fn reread(context: &Context, status: &Status, speaks: &HashMap<String, PeerSecrets>) -> Result<Secrets> {
+/// Returns an error if this host cannot safely switch to these contents of its secret file.
+pub fn validate(
+    context: &Context,
+    secrets: &Secrets,
+    status: &Status,
+    speaks: &HashMap<String, PeerSecrets>,
+) -> Result<()> {
     let path = context.secret_path();
-    let secrets = Secrets::load(&path)?;
     let shown = path.display();
     if secrets.hash_key() != context.secrets.hash_key() {
         return Err(usage!(
@@ -38,7 +42,7 @@ pub fn reread(context: &Context, status: &Status, speaks: &HashMap<String, PeerS
     }
     let living = live_peers(status, &context.host.name, speaks);
     let unheard = cut_off(&context.secrets.ids(), &secrets.ids(), &living);
-    if secrets != context.secrets && !unheard.is_empty() {
+    if *secrets != context.secrets && !unheard.is_empty() {
         return Err(usage!(
             "loading {shown} would cut this host off from {0}, because the file lacks the secret in use there; nothing \
              was changed. Add the new secret with `onemac keygen --add`, and drop the old one only when `onemac status` \
@@ -47,7 +51,7 @@ pub fn reread(context: &Context, status: &Status, speaks: &HashMap<String, PeerS
             unheard.join(", ")
         ));
     }
-    Ok(secrets)
+    Ok(())
 }
 
 /// Describes which secrets are now accepted.
@@ -92,21 +96,18 @@ fn stage(ours: &[SecretId], living: &[Peer<'_>], down: Vec<String>) -> Option<Ro
         Some(hosts).filter(|hosts| !hosts.is_empty())
     };
     let is_unknown = |id: &SecretId| !ours.contains(id);
-    Some(match ours[..] {
-        [new, _] if let Some(hosts) = peers(&|peer| !peer.accepts(new)) => {
-            RotationStage::NotLoadedOnPeers { hosts }
-        }
-        [new, _] if let Some(hosts) = peers(&|peer| peer.speaks.last != Some(new)) => {
-            RotationStage::OldInUse { hosts }
-        }
-        [_, _] => RotationStage::ReadyToDrop { down },
-        _ if let Some(hosts) = peers(&|peer| peer.speaks.accepts.first().is_some_and(is_unknown)) => {
-            RotationStage::NotLoadedHere { hosts }
-        }
-        _ => RotationStage::NotDroppedOnPeers {
-            hosts: peers(&|peer| peer.speaks.accepts.iter().any(is_unknown))?,
-        },
-    })
+    if let [new, _] = ours[..] {
+        let not_loaded =
+            peers(&|peer| !peer.accepts(new)).map(|hosts| RotationStage::NotLoadedOnPeers { hosts });
+        let in_use =
+            peers(&|peer| peer.speaks.last != Some(new)).map(|hosts| RotationStage::OldInUse { hosts });
+        return not_loaded.or(in_use).or(Some(RotationStage::ReadyToDrop { down }));
+    }
+    if let Some(hosts) = peers(&|peer| peer.speaks.accepts.first().is_some_and(is_unknown)) {
+        return Some(RotationStage::NotLoadedHere { hosts });
+    }
+    peers(&|peer| peer.speaks.accepts.iter().any(is_unknown))
+        .map(|hosts| RotationStage::NotDroppedOnPeers { hosts })
 }
 
 fn list(ids: &[SecretId]) -> String {

@@ -1,68 +1,94 @@
-//! Stores a configuration received from another host (`onemac apply`). The config file is replaced, and the previous
-//! version is kept next to it as a backup.
+//! Stores a configuration from `onemac apply`. The config file is replaced, and the previous version is kept next to it
+//! as a backup. These functions wait for the disk.
 
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use onemac_config::ClusterConfig;
+use onemac_decisions::refusal::Refusal;
 
 use crate::config::setup;
-use crate::storage::files;
+use crate::storage::durable;
 
-/// Replaces the config file and keeps a backup of the previous contents. Does nothing if the contents are unchanged,
-/// because a command may be delivered twice.
-pub fn replace(file: &Path, text: &str) -> Result<(), String> {
-    let former = fs::read(file).unwrap_or_default();
-    if former == text.as_bytes() {
-        return Ok(());
+/// The config file before [`replace`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Previous {
+    /// It already had the new contents.
+    Same,
+    Missing,
+    Contents(Vec<u8>),
+}
+
+/// Replaces the config file and keeps a backup. Returns what the file was before, and warnings for the operator.
+/// `loaded` is the configuration that the agent loaded last.
+pub fn replace(file: &Path, text: &str, loaded: &ClusterConfig) -> Result<(Previous, Vec<String>), Refusal> {
+    let failed = |path: &Path, error: io::Error| Refusal::Failed(describe_error(path, &error));
+    let mut warnings = Vec::new();
+    let previous = match setup::read_bytes(file) {
+        // The operator has edited this file, or the command has arrived twice.
+        Ok(bytes) if bytes == text.as_bytes() => {
+            return durable::sync(file).map(|()| (Previous::Same, warnings)).map_err(|e| failed(file, e));
+        }
+        Ok(bytes) => {
+            let backup = backup_path(file);
+            // The warning about the owner comes with the config file itself.
+            durable::replace_like(&backup, &bytes, file).map_err(|error| failed(&backup, error))?;
+            if !setup::read_config(&backup).is_ok_and(|config| config == *loaded) {
+                warnings.push(format!(
+                    "the config file had local edits that were never loaded; they were saved to {}",
+                    backup.display()
+                ));
+            }
+            Previous::Contents(bytes)
+        }
+        Err(error) if error.kind() == ErrorKind::NotFound => Previous::Missing,
+        Err(error) => {
+            return Err(Refusal::Failed(format!("cannot read {} to back it up: {error}", file.display())));
+        }
+    };
+    match durable::replace(file, text.as_bytes()) {
+        Ok(warning) => warnings.extend(warning.map(|warning| warning.to_string())),
+        // The error may have come after the rename.
+        Err(error) => return Err(undo(file, text, &previous, describe_error(file, &error))),
     }
-    write(&backup_path(file), &former)?;
-    write(file, text.as_bytes())
+    Ok((previous, warnings))
 }
 
-/// Returns a warning message if `text` would overwrite local edits that were never loaded.
-pub fn describe_lost_edits(file: &Path, text: &str, in_force: &ClusterConfig) -> Option<String> {
-    let differs = fs::read(file).is_ok_and(|there| there != text.as_bytes());
-    let is_applied = || setup::read_config(file).is_ok_and(|there| there == *in_force);
-    (differs && !is_applied()).then(|| {
-        format!(
-            "the config file had local edits that were never loaded; they were saved to {}",
-            backup_path(file).display()
-        )
-    })
+/// Undoes [`replace`], unless the file has been changed again since.
+pub fn restore(file: &Path, text: &str, previous: &Previous) -> Result<(), String> {
+    let restored = match previous {
+        _ if !contains(file, text) => Ok(()),
+        Previous::Same => Ok(()),
+        Previous::Missing => durable::remove(file),
+        Previous::Contents(bytes) => durable::replace(file, bytes).map(drop),
+    };
+    restored.map_err(|error| describe_error(file, &error))
 }
 
-/// Returns the contents that [`restore_backup`] would restore, or `None` if the file does not currently contain `text`.
-pub fn read_backup(file: &Path, text: &str) -> Result<Option<Vec<u8>>, String> {
-    let is_applied = fs::read(file).is_ok_and(|there| there == text.as_bytes());
-    let former = is_applied.then(|| fs::read(backup_path(file))).transpose();
-    former.map_err(|error| format!("cannot read the previous config: {error}"))
+/// Undoes [`replace`] because of an error, and returns the error for the operator.
+pub fn undo(file: &Path, text: &str, previous: &Previous, why: String) -> Refusal {
+    match restore(file, text, previous) {
+        Ok(()) => Refusal::Failed(why),
+        Err(error) => Refusal::Unconfirmed(format!("{why}; the previous file was not restored: {error}")),
+    }
 }
 
-/// Restores the backup if the file currently contains `text`.
-pub fn restore_backup(file: &Path, text: &str) -> Result<(), String> {
-    read_backup(file, text)?.map_or(Ok(()), |former| write(file, &former))
+/// Returns whether the file contains exactly this text.
+pub fn contains(file: &Path, text: &str) -> bool {
+    setup::read_bytes(file).is_ok_and(|bytes| bytes == text.as_bytes())
 }
 
 /// Returns the path of the backup, such as `cluster.yaml.former`.
 fn backup_path(file: &Path) -> PathBuf {
     let mut name = file.as_os_str().to_owned();
     name.push(".former");
-    name.into()
+    // Keep a symlink by replacing its target.
+    fs::canonicalize(&name).unwrap_or_else(|_| name.into())
 }
 
-fn write(file: &Path, bytes: &[u8]) -> Result<(), String> {
-    // Preserve a symlink by replacing its target.
-    let file = fs::canonicalize(file).unwrap_or(file.to_owned());
-    let mode = fs::metadata(&file).map(|found| found.permissions());
-    let written = files::replace(&file, bytes)
-        .and_then(|()| mode.map_or(Ok(()), |mode| fs::set_permissions(&file, mode)));
-    written.map_err(|error| format!("cannot write {}: {error}{}", file.display(), write_advice(&error)))
-}
-
-fn write_advice(error: &io::Error) -> &'static str {
-    match error.kind() {
+fn describe_error(file: &Path, error: &io::Error) -> String {
+    let advice = match error.kind() {
         // A file that is itself a mount point cannot be replaced.
         ErrorKind::ReadOnlyFilesystem | ErrorKind::ResourceBusy => {
             "; the config file is mounted read-only or on its own, so `onemac apply` cannot replace it. Edit it at its \
@@ -70,37 +96,56 @@ fn write_advice(error: &io::Error) -> &'static str {
              volume in a container, or ReadWritePaths= in a systemd unit)"
         }
         _ => "",
-    }
+    };
+    format!("cannot write {}: {error}{advice}", file.display())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const LOADED: &str = include_str!("../../../examples/first.yaml");
+
+    fn apply(file: &Path, text: &str) -> (Previous, Vec<String>) {
+        replace(file, text, &onemac_config::parse("first.yaml", LOADED).unwrap()).unwrap()
+    }
+
+    fn read(file: &Path) -> String {
+        fs::read_to_string(file).unwrap()
+    }
+
     #[test]
     fn backs_up_and_restores_previous_config() {
         let dir = tempfile::tempdir().unwrap();
-        let dir = dir.path();
-        let file = dir.join("cluster.yaml");
-        fs::write(&file, "one").unwrap();
-        let texts =
-            || [&file, &dir.join("cluster.yaml.former")].map(|file| fs::read_to_string(file).unwrap());
-        replace(&file, "two").unwrap();
-        replace(&file, "two").unwrap();
-        assert_eq!(texts(), ["two", "one"]);
-        restore_backup(&file, "three").unwrap();
-        assert_eq!(texts(), ["two", "one"], "somebody has written another one since");
-        restore_backup(&file, "two").unwrap();
-        assert_eq!(texts(), ["one", "one"]);
+        let file = dir.path().join("cluster.yaml");
+        fs::write(&file, LOADED).unwrap();
+        let (previous, warnings) = apply(&file, "two");
+        assert_eq!(warnings, [""; 0]);
+        assert_eq!(apply(&file, "two").0, Previous::Same);
+        assert_eq!([read(&file), read(&backup_path(&file))], ["two", LOADED]);
+        restore(&file, "three", &previous).unwrap();
+        assert_eq!(read(&file), "two", "the file has other contents than the ones to roll back");
+        restore(&file, "two", &previous).unwrap();
+        assert_eq!(read(&file), LOADED);
+    }
 
-        let text = include_str!("../../../examples/first.yaml");
-        let in_force = onemac_config::parse("first.yaml", text).unwrap();
-        assert!(
-            describe_lost_edits(&file, text, &in_force)
-                .is_some_and(|lost| lost.contains("cluster.yaml.former"))
-        );
-        assert_eq!(describe_lost_edits(&file, "one", &in_force), None, "the edit itself is applied");
-        fs::write(&file, text).unwrap();
-        assert_eq!(describe_lost_edits(&file, "two", &in_force), None);
+    #[test]
+    fn warns_of_edits_that_were_never_loaded() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("cluster.yaml");
+        fs::write(&file, "draft").unwrap();
+        assert!(apply(&file, "two").1[0].contains("cluster.yaml.former"));
+        assert_eq!(read(&backup_path(&file)), "draft");
+    }
+
+    #[test]
+    fn missing_config_does_not_empty_the_backup() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("cluster.yaml");
+        fs::write(backup_path(&file), "older").unwrap();
+        let (previous, _) = apply(&file, "two");
+        assert_eq!([read(&file), read(&backup_path(&file))], ["two", "older"]);
+        restore(&file, "two", &previous).unwrap();
+        assert!(!file.exists());
     }
 }

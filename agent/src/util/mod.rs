@@ -9,7 +9,6 @@ pub mod clock;
 pub mod container;
 pub mod memory;
 pub mod names;
-pub mod new_file;
 pub mod priority;
 pub mod random;
 pub mod runtime;

@@ -1,5 +1,7 @@
 //! Tests that `onemac apply` activates a configuration on either all hosts or none.
 
+mod storage;
+
 use std::fs;
 use std::time::Duration;
 
@@ -44,9 +46,16 @@ fn apply_is_atomic_across_hosts() -> Result<()> {
         refused.code == 1 && refused.stderr.contains("does not accept that from another host"),
         "{refused:?}"
     );
+    config.more =
+        "services: [{ name: web, ports: [443], check: { type: tls, client_cert: /etc/ssl/host.pem } }]\n"
+            .into();
+    fs::write(&file, config.to_string())?;
+    let refused = lab.host(1).onemac(&["apply", &path])?;
+    ensure!(refused.code == 1 && refused.stderr.contains("a new file in `client_cert`"), "{refused:?}");
     config.more = String::new();
     // One host cannot write the new configuration, so the others roll back.
-    let blocked = lab.host(3).config_path().with_extension("new");
+    let blocked = lab.host(3).config_path().with_extension("yaml.former");
+    fs::remove_file(&blocked)?;
     fs::create_dir(&blocked)?;
     fs::write(&file, config.to_string())?;
     let refused = lab.host(1).onemac(&["apply", &path])?;
@@ -79,6 +88,12 @@ fn returning_host_receives_missed_config() -> Result<()> {
         let applied = lab.host(1).onemac(&["apply", &lab.host(1).config_path().display().to_string()])?;
         ensure!(applied.code == 0 && applied.stdout.contains("not applied on h3"), "{applied:?}");
     }
+    // A change that fails and is rolled back must not replace the one that h3 is waiting for.
+    let (backup, rejected) =
+        (lab.host(1).config_path().with_extension("yaml.former"), lab.dir().join("new.yaml"));
+    fs::create_dir(&backup)?;
+    fs::write(&rejected, lab.config().to_string())?;
+    ensure!(lab.host(1).onemac(&["apply", &rejected.display().to_string()])?.code == 1);
     for host in &lab.hosts()[..2] {
         lab.wait_until("a restart", Duration::from_secs(30), || Ok(host.onemac(&["restart"])?.code == 0))?;
     }
@@ -96,5 +111,24 @@ fn returning_host_receives_missed_config() -> Result<()> {
     lab.wait_until("h3 waits", Duration::from_secs(30), waits)?;
     std::thread::sleep(Duration::from_secs(1));
     ensure!(fs::read_to_string(lab.host(3).config_path())? == lab.config().to_string());
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn apply_tells_running_new_hosts_from_absent_ones() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
+    let mut alone = lab.config().clone();
+    alone.hosts.truncate(1);
+    lab.host(1).write_config(&alone)?;
+    lab.host(1).start_agent()?;
+    let serves = || Ok(lab.host(1).onemac(&["status", "--check"])?.code == 0);
+    lab.wait_until("h1 serves", Duration::from_secs(30), serves)?;
+    lab.host(2).start_agent()?;
+    lab.wait_until("h2 has started", Duration::from_secs(30), || Ok(lab.host(2).status().is_ok()))?;
+    let applied = lab.host(1).onemac(&["apply", &lab.host(2).config_path().display().to_string()])?;
+    for line in ["h2 was added, and its agent is running", "h3 was added, but has not been heard from"] {
+        ensure!(applied.code == 0 && applied.stdout.contains(line), "{applied:?}");
+    }
     Ok(())
 }

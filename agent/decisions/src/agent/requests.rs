@@ -168,7 +168,7 @@ impl Agent {
                     let why = format!(
                         "{host} did not respond; check `onemac status` to see whether the command took effect"
                     );
-                    Output::Reply(Requester::Operator(id), Err(Refusal::Failed(why)))
+                    Output::Reply(Requester::Operator(id), Err(Refusal::Unconfirmed(why)))
                 }
             });
         }

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
+use onemac_config::ClusterConfig;
 use onemac_core::node::Input;
-use onemac_decisions::agent::Requester;
-use onemac_decisions::commands::Edit;
-use onemac_decisions::refusal::Refusal;
 
 use super::Driver;
 use crate::config::secret::Secrets;
@@ -13,7 +11,6 @@ use crate::config::setup;
 use crate::daemon::{restart, run_files, secrets};
 use crate::kernel::{PathState, addresses};
 use crate::observe::conditions::codes::service::IPVS_UPDATE_FAILED;
-use crate::storage::applied;
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
 
@@ -21,70 +18,25 @@ use crate::util::error::{Failure, Result};
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(50);
 
 impl Driver {
-    fn reread_secrets(&self) -> Result<Secrets> {
+    fn validate_secrets(&self, new: &Secrets) -> Result<()> {
         let status = self.agent.status(clock::now());
-        secrets::reread(&self.context, &status, &self.transports.socket.peer_secrets())
+        secrets::validate(&self.context, new, &status, &self.transports.socket.peer_secrets())
     }
 
-    /// Reloads the configuration and the secret, and logs the result.
-    pub fn reload_and_log(&mut self) {
-        match self.reload(false) {
-            Ok(said) => tracing::info!("{said}"),
-            Err(why) => tracing::error!("{why}"),
-        }
-    }
-
-    /// Reloads the configuration and the secret. Nothing changes if either is invalid. A configuration under which no
-    /// host would serve is also rejected, unless `meant` forces it.
-    pub(super) fn reload(&mut self, meant: bool) -> Result<String> {
-        let config = setup::load_config(&self.context.file)?;
-        self.agent.configs.admit(&self.agent, &config, meant)?;
-        let (secrets, now) = (self.reread_secrets()?, self.now());
-        let said = self.agent.reload(now, config);
+    /// Loads a configuration and a secret. Nothing changes if either is invalid. A configuration under which no host
+    /// would serve is also rejected, unless `force` is set.
+    pub(super) fn load(&mut self, config: ClusterConfig, secrets: Secrets, force: bool) -> Result<String> {
+        self.agent.configs.admit(&self.agent, &config, force)?;
+        self.validate_secrets(&secrets)?;
+        let now = self.now();
+        let message = self.agent.reload(now, config);
         if secrets == self.context.secrets {
-            return Ok(said);
+            return Ok(message);
         }
         self.transports.socket.set_keys(secrets.keys());
         self.agent.frames.set_keys(&secrets.frame_keys());
         self.context.secrets = secrets;
-        Ok(format!("{said}; {}", secrets::describe_accepted(&self.context.secrets)))
-    }
-
-    /// Edits the config file and reloads it. The edit is rolled back if the new contents cannot be loaded.
-    pub(super) fn edit(&mut self, asker: Requester, edit: &Edit) {
-        let file = self.context.file.clone();
-        let overwritten = match edit {
-            Edit::Replace(text) => applied::describe_lost_edits(&file, text, self.agent.configs.active()),
-            Edit::Rollback(_) => None,
-        };
-        if let (Requester::Host(..), Edit::Rollback(text)) = (&asker, edit)
-            && let Err(why) = self.validate_previous_config(text)
-        {
-            return self.agent.reply(asker, Err(Refusal::Failed(why)));
-        }
-        let mut read = |()| self.reload(true).map_err(|why| why.to_string());
-        let said = match edit {
-            Edit::Rollback(text) => applied::restore_backup(&file, text).and_then(read),
-            Edit::Replace(text) => applied::replace(&file, text)
-                .and_then(|()| read(()).or_else(|why| applied::restore_backup(&file, text).and(Err(why)))),
-        };
-        let said = said.map(|said| match overwritten {
-            Some(lost) => {
-                tracing::warn!("{lost}");
-                format!("{lost}; {said}")
-            }
-            None => said,
-        });
-        self.agent.reply(asker, said.map_err(Refusal::Failed));
-    }
-
-    /// Validates the previous config before another host rolls `text` back, because it may contain a command that was
-    /// deliberately removed.
-    fn validate_previous_config(&self, text: &str) -> std::result::Result<(), String> {
-        let Some(former) = applied::read_backup(&self.context.file, text)? else { return Ok(()) };
-        let former = String::from_utf8_lossy(&former);
-        let former = onemac_config::parse("the former config", &former).map_err(|it| it.to_string())?;
-        self.agent.configs.admit_from_peer(&former)
+        Ok(format!("{message}; {}", secrets::describe_accepted(&self.context.secrets)))
     }
 
     /// Starts the configured health checks and real servers. `continued` is true if this agent resumes the previous
@@ -125,16 +77,20 @@ impl Driver {
     /// Returns an error if a new agent would be unable to resume this incarnation.
     pub(super) fn can_restart(&self) -> Result<()> {
         self.agent.ensure_restartable(clock::now(), setup::load_config(&self.context.file).ok())?;
+        // The Debian package's postinst waits and retries if the message says "try again when".
         if self.housekeeping.roles.has_pending_hooks() {
             return Err(Failure::failed(
                 "a role hook is running, and a restart would kill it; try again when it has finished",
             ));
         }
+        if self.requests.config.is_busy() {
+            return Err(Failure::failed("the config file is being written; try again when it has finished"));
+        }
         // A new agent would refuse to start while it conflicts with IPVS virtual services created by other software.
         if let Some(fault) = self.context.warnings.get(&IPVS_UPDATE_FAILED) {
             return Err(failed!("{}; fix that first", fault.text().what));
         }
-        self.reread_secrets().map(drop)
+        self.validate_secrets(&Secrets::load(&self.context.secret_path())?)
     }
 
     /// Removes the VIPs' local routes if the binary has been replaced, because release 0.2.0 is unaware of them and

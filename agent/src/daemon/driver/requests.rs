@@ -9,7 +9,7 @@ use onemac_decisions::agent::Requester;
 use onemac_decisions::refusal::CommandResult;
 
 use super::Driver;
-use super::activation::Ordered;
+use super::config_jobs::ConfigJobs;
 use crate::control::messages::CommandRequest;
 use crate::control::server::{ControlRequest, ReplySender};
 use crate::daemon::leaving::quorum_loss_warning;
@@ -27,6 +27,7 @@ const FAREWELL: Duration = Duration::from_millis(500);
 /// Operator requests that are waiting for a reply.
 #[derive(Default)]
 pub struct Requests {
+    pub config: ConfigJobs,
     /// Reply channels of pending commands, keyed by the command ID that the agent assigned.
     commands: HashMap<u64, ReplySender>,
     pub restart: Restart,
@@ -51,11 +52,7 @@ impl Driver {
                     .commands
                     .insert(self.agent.submit_command(now, host.as_deref(), command), answer);
             }
-            ControlRequest::Reload(meant, answer) => {
-                let said = self.reload(meant);
-                self.process_outputs();
-                self.run_in_order(Ordered::ReloadReply(answer, said));
-            }
+            ControlRequest::Reload(force, answer) => self.reload(force, answer),
             ControlRequest::Restart(answer) => match self.can_restart() {
                 Ok(()) => self.requests.restart.check(&self.context, answer),
                 Err(why) => restart::refuse(answer, why),

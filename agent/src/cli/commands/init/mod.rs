@@ -17,8 +17,9 @@ use super::doctor;
 use crate::config::instance::names;
 use crate::config::secret::{Secret, Secrets};
 use crate::config::setup;
+use crate::storage::durable;
+use crate::util::container;
 use crate::util::error::Result;
-use crate::util::{container, new_file};
 
 /// Limits how much `join` reads from standard input. A token for the largest cluster is shorter.
 const MAX_TOKEN_BYTES: u64 = 1 << 16;
@@ -160,8 +161,8 @@ fn write_files(files: &[(PathBuf, String, u32)]) -> Result<bool> {
         if fs::read(file).is_ok_and(|there| there == text.as_bytes()) {
             continue;
         }
-        let directory = file.parent().map_or(Ok(()), fs::create_dir_all);
-        let Err(error) = directory.and_then(|()| new_file::create(file, text, *mode)) else {
+        let directory = file.parent().map_or(Ok(()), durable::create_directory);
+        let Err(error) = directory.and_then(|()| durable::create(file, text.as_bytes(), *mode)) else {
             created.push(file);
             continue;
         };

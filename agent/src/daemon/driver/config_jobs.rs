@@ -1,0 +1,293 @@
+//! Reloads, replaces and rolls back the config file without blocking the event loop.
+//!
+//! Jobs run one at a time, in order. Another thread does the disk I/O of a job, and the event loop then loads the result
+//! and replies. A configuration or secret therefore takes effect only once it is on disk, and a stalled disk delays the
+//! reply but not the lease.
+
+use std::collections::VecDeque;
+use std::path::Path;
+
+use onemac_config::ClusterConfig;
+use onemac_decisions::agent::Requester;
+use onemac_decisions::commands::Edit;
+use onemac_decisions::refusal::{CommandResult, Refusal};
+use tokio::task::{JoinError, JoinSet};
+
+use super::Driver;
+use super::activation::Ordered;
+use crate::config::secret::Secrets;
+use crate::config::setup;
+use crate::control::server::ReplySender;
+use crate::storage::applied::{self, Previous};
+use crate::storage::durable;
+use crate::util::error::{Failure, Result};
+
+/// Maximum number of jobs that wait for the disk.
+const MAX_QUEUED: usize = 32;
+const QUEUE_FULL: &str =
+    "earlier changes to the configuration are still waiting for the disk; nothing was changed";
+
+/// The jobs that have not finished.
+#[derive(Default)]
+pub struct ConfigJobs {
+    /// The first job is the one in progress.
+    queue: VecDeque<Job>,
+    /// The disk I/O of the first job.
+    running: JoinSet<DiskResult>,
+    undo: Option<Undo>,
+}
+
+enum Job {
+    /// `onemac reload`, or SIGHUP if there is nobody to reply to.
+    Reload {
+        force: bool,
+        reply: Option<ReplySender>,
+    },
+    Edit(Requester, Edit),
+}
+
+/// The state before the last `onemac apply`. The backup file cannot serve for a rollback: it dates from an earlier change
+/// if the config file already had the new contents, and it may hold edits that were never loaded.
+struct Undo {
+    requester: Requester,
+    text: String,
+    file: Previous,
+    config: ClusterConfig,
+}
+
+/// A configuration and a secret that are on disk.
+pub struct Files {
+    config: ClusterConfig,
+    secrets: Secrets,
+    warnings: Vec<String>,
+}
+
+/// The result of a job's disk I/O.
+pub enum DiskResult {
+    Read(Result<Files>),
+    Replaced(Files, Previous),
+    Restored,
+    /// The edit is complete, and there is nothing to load.
+    Finished(CommandResult),
+}
+
+impl ConfigJobs {
+    pub(super) fn is_busy(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
+    /// Waits for the disk I/O in progress. Returns `None` at once if there is none.
+    pub(super) async fn next(&mut self) -> Option<std::result::Result<DiskResult, JoinError>> {
+        self.running.join_next().await
+    }
+
+    fn spawn(&mut self, work: impl FnOnce() -> DiskResult + Send + 'static) {
+        self.running.spawn_blocking(work);
+    }
+}
+
+impl Driver {
+    /// Reloads the configuration and the secret, and logs the result.
+    pub fn reload_and_log(&mut self) {
+        self.queue_job(Job::Reload { force: false, reply: None });
+    }
+
+    /// Reloads the configuration and the secret for `onemac reload`.
+    pub(super) fn reload(&mut self, force: bool, reply: ReplySender) {
+        self.queue_job(Job::Reload { force, reply: Some(reply) });
+    }
+
+    /// Edits the config file and loads it.
+    pub(super) fn edit(&mut self, requester: Requester, edit: &Edit) {
+        // A peer repeats its command until it gets the reply.
+        let is_same = |job: &Job| matches!(job, Job::Edit(from, it) if (from, it) == (&requester, edit));
+        if !self.requests.config.queue.iter().any(is_same) {
+            self.queue_job(Job::Edit(requester, edit.clone()));
+        }
+    }
+
+    /// Syncs the files that the agent has started with, because the operator may just have copied them to this host.
+    pub fn sync_config_files(&self) {
+        let files = [self.context.file.clone(), self.context.secret_path()];
+        // Unlike a blocking task, a detached thread is not waited for when the agent exits.
+        let spawned = crate::util::runtime::thread("sync", move || {
+            files.iter().filter_map(|file| sync(file)).for_each(|warning| tracing::warn!("{warning}"));
+        });
+        if let Err(error) = spawned {
+            tracing::warn!("{error}");
+        }
+    }
+
+    /// Continues the first job after its disk I/O.
+    pub(super) fn continue_job(&mut self, result: DiskResult) {
+        let result = match (result, self.requests.config.queue.front()) {
+            (DiskResult::Read(files), Some(&Job::Reload { force, .. })) => {
+                let result = files.and_then(|files| self.load_files(files, force));
+                self.requests.config.undo.take_if(|_| result.is_ok());
+                result
+            }
+            (DiskResult::Replaced(files, previous), Some(Job::Edit(requester, Edit::Replace(text)))) => {
+                let (requester, text) = (requester.clone(), text.clone());
+                let config = self.agent.configs.loaded().clone();
+                let undo = Undo { requester, text, file: previous, config };
+                let is_repeated = self.is_repeated(&undo, &files.config);
+                match self.load_files(files, true) {
+                    Ok(message) if is_repeated => Ok(message),
+                    Ok(message) => {
+                        self.requests.config.undo = Some(undo);
+                        Ok(message)
+                    }
+                    Err(why) => {
+                        let file = self.context.file.clone();
+                        return self.requests.config.spawn(move || {
+                            DiskResult::Finished(Err(applied::undo(
+                                &file,
+                                &undo.text,
+                                &undo.file,
+                                why.to_string(),
+                            )))
+                        });
+                    }
+                }
+            }
+            (DiskResult::Restored, _) => Ok(self.load_previous_config()),
+            (DiskResult::Finished(result), _) => result.map_err(Failure::from),
+            (DiskResult::Read(_) | DiskResult::Replaced(..), _) => Err(failed!("the request was lost")),
+        };
+        if let Some(job) = self.requests.config.queue.pop_front() {
+            self.finish_job(job, result);
+        }
+        self.start_job();
+    }
+
+    fn queue_job(&mut self, job: Job) {
+        if self.requests.config.queue.len() >= MAX_QUEUED {
+            return self.finish_job(job, Err(Failure::failed(QUEUE_FULL)));
+        }
+        self.requests.config.queue.push_back(job);
+        self.start_job();
+    }
+
+    /// Starts the disk I/O of the first job, unless it is already running.
+    fn start_job(&mut self) {
+        let (jobs, configs) = (&mut self.requests.config, &self.agent.configs);
+        let Some(job) = jobs.queue.front().filter(|_| jobs.running.is_empty()) else { return };
+        let (file, secret) = (self.context.file.clone(), self.context.secret_path());
+        match job {
+            Job::Reload { .. } => jobs.spawn(move || DiskResult::Read(read(&file, &secret))),
+            Job::Edit(_, Edit::Replace(text)) => {
+                let (text, loaded) = (text.clone(), configs.loaded().clone());
+                jobs.spawn(move || {
+                    replace(&file, &secret, &text, &loaded)
+                        .unwrap_or_else(|why| DiskResult::Finished(Err(why)))
+                });
+            }
+            Job::Edit(requester, Edit::Rollback(text)) => {
+                let previous = jobs.undo.as_ref().filter(|undo| undo.text == *text).map(|undo| {
+                    // The previous configuration may contain a command that was deliberately removed.
+                    if matches!(requester, Requester::Host(..)) {
+                        configs.admit_from_peer(&undo.config).map_err(Refusal::Failed)?;
+                    }
+                    configs.admit(&self.agent, &undo.config, true).map(|()| undo.file.clone())
+                });
+                let text = text.clone();
+                jobs.spawn(move || roll_back(&file, &text, previous));
+            }
+        }
+    }
+
+    /// Returns whether a command repeats the last one, whose rollback must remain possible. Applying the active
+    /// configuration once more is a new change, and its rollback has nothing to undo.
+    fn is_repeated(&self, new: &Undo, config: &ClusterConfig) -> bool {
+        self.requests.config.undo.as_ref().is_some_and(|last| {
+            (&last.text, &new.file, &new.config) == (&new.text, &Previous::Same, config)
+                && (last.requester == new.requester || config != self.agent.configs.active())
+        })
+    }
+
+    fn load_files(&mut self, Files { config, secrets, mut warnings }: Files, force: bool) -> Result<String> {
+        let message = self.load(config, secrets, force)?;
+        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        warnings.push(message);
+        Ok(warnings.join("; "))
+    }
+
+    fn load_previous_config(&mut self) -> String {
+        if let Some(config) = self.requests.config.undo.as_ref().map(|undo| undo.config.clone()) {
+            let now = self.now();
+            self.agent.reload(now, config);
+        }
+        "rolled back to the previous configuration".into()
+    }
+
+    fn finish_job(&mut self, job: Job, result: Result<String>) {
+        match (job, result) {
+            (Job::Reload { reply: Some(reply), .. }, result) => {
+                self.process_outputs();
+                self.run_in_order(Ordered::ReloadReply(reply, result));
+            }
+            (Job::Reload { reply: None, .. }, Ok(message)) => tracing::info!("{message}"),
+            (Job::Reload { reply: None, .. }, Err(why)) => tracing::error!("{why}"),
+            (Job::Edit(requester, edit), result) => {
+                if let (Edit::Replace(text), Err(_)) | (Edit::Rollback(text), Ok(_)) = (&edit, &result) {
+                    self.agent.configs.forget_applied(text);
+                    self.persist_state();
+                }
+                let result = result.map_err(|why| match why {
+                    Failure::Unconfirmed(why) => {
+                        tracing::error!("{why}");
+                        Refusal::Unconfirmed(why)
+                    }
+                    why => Refusal::Failed(why.to_string()),
+                });
+                // To a peer, an error means that nothing has changed. It learns of an unknown outcome from its timeout.
+                if !matches!((&requester, &result), (Requester::Host(..), Err(Refusal::Unconfirmed(_)))) {
+                    self.agent.reply(requester, result);
+                }
+            }
+        }
+    }
+}
+
+fn read(file: &Path, secret: &Path) -> Result<Files> {
+    let (config, secrets) = (setup::load_config(file)?, Secrets::load(secret)?);
+    Ok(Files { config, secrets, warnings: [file, secret].into_iter().filter_map(sync).collect() })
+}
+
+fn replace(
+    file: &Path,
+    secret: &Path,
+    text: &str,
+    loaded: &ClusterConfig,
+) -> std::result::Result<DiskResult, Refusal> {
+    let refused = |why: Failure| Refusal::Failed(why.to_string());
+    let config = setup::load_config_text(file, text).map_err(refused)?;
+    let secrets = Secrets::load(secret).map_err(refused)?;
+    let (previous, mut warnings) = applied::replace(file, text, loaded)?;
+    warnings.extend(sync(secret));
+    Ok(DiskResult::Replaced(Files { config, secrets, warnings }, previous))
+}
+
+/// `previous` is `None` if this agent has not stored `text`, and an error if it must not go back.
+fn roll_back(
+    file: &Path,
+    text: &str,
+    previous: Option<std::result::Result<Previous, Refusal>>,
+) -> DiskResult {
+    let restore = |previous: Previous| applied::restore(file, text, &previous).map_err(Refusal::Failed);
+    match previous.map(|previous| previous.and_then(restore)) {
+        Some(Ok(())) => DiskResult::Restored,
+        Some(Err(why)) => DiskResult::Finished(Err(why)),
+        None if applied::contains(file, text) => DiskResult::Finished(Err(Refusal::Failed(format!(
+            "{} has the new contents, and the running agent did not write them",
+            file.display()
+        )))),
+        None => DiskResult::Finished(Ok("nothing to roll back".into())),
+    }
+}
+
+/// Syncs a file that another program has written. Returns a warning if that fails.
+fn sync(file: &Path) -> Option<String> {
+    let error = durable::sync(file).err()?;
+    Some(format!("cannot sync {} to disk, so it may not survive a power cut: {error}", file.display()))
+}
