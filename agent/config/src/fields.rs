@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use crate::limits::MAX_PROBLEMS;
 use crate::nearest::{find_normalized, find_synonym, find_within_distance};
 use crate::problem::{Pos, Sink, quote_value};
 use crate::schema::{self, Key, Section};
@@ -41,6 +42,11 @@ impl<'n> Fields<'n> {
         let unknown = fields.take_known(entries, sink);
         let merges = unknown.iter().any(|(name, ..)| *name == MERGE_KEY);
         for (name, key_at, node) in unknown {
+            // Suggestions are expensive, and only the first errors are listed.
+            if sink.len() > MAX_PROBLEMS {
+                sink.report(key_at, format!("unknown key {}", quote_value(name)));
+                continue;
+            }
             fields.unknown(name, key_at, node, sink);
         }
         for key in section.keys {
@@ -60,7 +66,7 @@ impl<'n> Fields<'n> {
     /// Reports a required key that is missing.
     pub(crate) fn missing(&self, key: &Key, sink: &mut Sink) {
         sink.report(self.at, format!("the key `{}` is missing {}", key.name, self.section.place))
-            .expected(key.expected);
+            .expected(key.expected());
     }
 
     /// Returns the schema entry for a key.
@@ -93,7 +99,7 @@ impl<'n> Fields<'n> {
     }
 
     fn put(&mut self, key: &'static Key, key_at: Pos, node: &'n Node) {
-        self.slots.insert(key.name, Slot::for_key(key.name, key.expected, key_at, node));
+        self.slots.insert(key.name, Slot::for_key(key, key_at, node));
     }
 
     /// Reports an unknown key. An obvious misspelling of a known key is then treated as that key, so that its value is

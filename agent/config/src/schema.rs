@@ -1,7 +1,40 @@
-//! The keys of each config section. These tables are used to detect unknown, missing and misplaced keys.
+//! The keys of each config section. These tables are used to detect unknown, missing and misplaced keys, to check the
+//! ranges of values, and to generate the JSON Schema.
+
+mod value;
+
+use self::Type::{
+    AnyOf, Boolean, Check, Integer, Keywords, Label, List, Mapping, Millis, PowerOfTwo, Span, Text,
+};
+pub(crate) use self::value::Type;
+use self::value::words;
+use crate::keywords::{
+    Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless, Protocol, Rcode,
+    RecordType, Role, Scheduler, Track, TunnelType, Xdp,
+};
+use crate::limits::{
+    MAX_HOSTS, MAX_PORTS, MAX_ROLE_HOOKS, MAX_SERVERS, MAX_SERVICES, MAX_SLICES, MAX_TRACKED_INTERFACES,
+    MAX_VIPS, MAX_WEIGHT, MIN_SLICES,
+};
+use crate::read::CheckType;
+
+const SECOND: u64 = 1000;
+const MINUTE: u64 = 60 * SECOND;
+const HOUR: u64 = 60 * MINUTE;
+pub(crate) const MIN_HEARTBEAT_MS: u64 = 10;
+pub(crate) const MAX_LEASE_MS: u64 = MINUTE;
+const PORT: Type = Integer(1, u16::MAX as u32);
+const STATUS: Type = Integer(100, 599);
+const COMMAND: Type = List(&Text, 64);
+/// The kernel compares connection thresholds with signed counters.
+const THRESHOLD: Type = Integer(0, i32::MAX.unsigned_abs());
+/// The kernel stores timeouts in ticks and accepts at most 2^31 of them.
+const IPVS_TIMEOUT: Type = Millis(SECOND, 480 * HOUR);
+/// The maximum number of servers times the maximum weight of each.
+const MAX_TOTAL_WEIGHT: u32 = MAX_SERVERS as u32 * u16::MAX as u32;
 
 /// The schema of one mapping in the config.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct Section {
     /// The section's location, phrased to follow "belongs" in error messages.
     pub(crate) place: &'static str,
@@ -12,20 +45,32 @@ pub(crate) struct Section {
 }
 
 /// A key of a mapping.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct Key {
     pub(crate) name: &'static str,
     pub(crate) required: bool,
-    /// Description of the valid values, phrased to follow "expected" in error messages.
-    pub(crate) expected: &'static str,
+    pub(crate) value: Type,
+    /// Description of the valid values, in which `{min}` and `{max}` stand for the limits of `value`.
+    pub(crate) description: &'static str,
 }
 
-const fn required(name: &'static str, expected: &'static str) -> Key {
-    Key { name, required: true, expected }
+impl Key {
+    /// Describes the valid values, phrased to follow "expected" in error messages.
+    pub(crate) fn expected(&self) -> String {
+        self.value.describe(self.description)
+    }
 }
 
-const fn optional(name: &'static str, expected: &'static str) -> Key {
-    Key { name, required: false, expected }
+fn protocols() -> Vec<&'static str> {
+    [words::<Protocol>(), words::<Portless>()].concat()
+}
+
+const fn required(name: &'static str, value: Type, description: &'static str) -> Key {
+    Key { name, required: true, value, description }
+}
+
+const fn optional(name: &'static str, value: Type, description: &'static str) -> Key {
+    Key { name, required: false, value, description }
 }
 
 impl Section {
@@ -56,23 +101,39 @@ pub(crate) const ALL: [&Section; 15] = [
 pub(crate) static TOP: Section = Section {
     place: "at the top level",
     keys: &[
-        required("cluster", "a name of 1 to 32 characters from a-z, 0-9 and `-`"),
-        required("secret_file", "the path of the cluster's secret file (created by `onemac keygen`)"),
-        required("vips", "a list of 1 to 64 IP addresses"),
-        optional("mac", "`auto` or a MAC address such as `02:bf:c0:00:02:35`"),
-        optional("link", "`unicast`, `multicast`, `igmp` or `relay`"),
-        optional("slices", "a power of two from 16 to 4096"),
-        optional("affinity", "`client`, `network` or `client-port`"),
-        optional("partition", "`serve` or `majority`"),
-        optional("router", "`true` or `false`"),
-        optional("timing", "a mapping with keys such as `heartbeat`, `lease` or `drain_timeout`"),
-        required("hosts", "a list of 1 to 256 hosts, each with `name`, `gossip` and `interface`"),
-        optional("metrics", "a mapping with `listen`"),
-        optional("sync", "a mapping with `interface` and `id`"),
-        optional("ipvs_timeouts", "a mapping with `tcp`, `tcpfin` or `udp`"),
-        optional("xdp", "`off`, `auto`, `native` or `generic`"),
-        optional("on_event", "a list with the absolute path of an executable, followed by its arguments"),
-        optional("services", "a list of services, each with `name` and `ports`"),
+        required("cluster", Label, "a name of 1 to 32 characters from a-z, 0-9 and `-`"),
+        required("secret_file", Text, "the path of the cluster's secret file (created by `onemac keygen`)"),
+        required("vips", List(&Text, MAX_VIPS), "a list of 1 to {max} IP addresses"),
+        optional("mac", Text, "`auto` or a MAC address such as `02:bf:c0:00:02:35`"),
+        optional("link", Keywords(words::<Link>), "`unicast`, `multicast`, `igmp` or `relay`"),
+        optional("slices", PowerOfTwo(MIN_SLICES, MAX_SLICES), "a power of two from {min} to {max}"),
+        optional("affinity", Keywords(words::<Affinity>), "`client`, `network` or `client-port`"),
+        optional("partition", Keywords(words::<Partition>), "`serve` or `majority`"),
+        optional("router", Boolean, "`true` or `false`"),
+        optional(
+            "timing",
+            Mapping(&TIMING),
+            "a mapping with keys such as `heartbeat`, `lease` or `drain_timeout`",
+        ),
+        required(
+            "hosts",
+            List(&Mapping(&HOST), MAX_HOSTS),
+            "a list of 1 to {max} hosts, each with `name`, `gossip` and `interface`",
+        ),
+        optional("metrics", Mapping(&METRICS), "a mapping with `listen`"),
+        optional("sync", Mapping(&SYNC), "a mapping with `interface` and `id`"),
+        optional("ipvs_timeouts", Mapping(&IPVS_TIMEOUTS), "a mapping with `tcp`, `tcpfin` or `udp`"),
+        optional("xdp", Keywords(words::<Xdp>), "`off`, `auto`, `native` or `generic`"),
+        optional(
+            "on_event",
+            COMMAND,
+            "a list with the absolute path of an executable, followed by its arguments",
+        ),
+        optional(
+            "services",
+            List(&Mapping(&SERVICE), MAX_SERVICES),
+            "a list of services, each with `name` and `ports`",
+        ),
     ],
     synonyms: &[
         ("name", "cluster"),
@@ -103,11 +164,11 @@ pub(crate) static TOP: Section = Section {
 pub(crate) static TIMING: Section = Section {
     place: "under `timing`",
     keys: &[
-        optional("heartbeat", "a duration from 10ms to 10s"),
-        optional("lease", "a duration from five heartbeats to 60s"),
-        optional("drain_timeout", "a duration from 0s to 24h"),
-        optional("reset_after", "a duration from 0s to 10m"),
-        optional("stop_timeout", "a duration from 0s to 24h"),
+        optional("heartbeat", Millis(MIN_HEARTBEAT_MS, 10 * SECOND), "a duration from {min} to {max}"),
+        optional("lease", Millis(0, MAX_LEASE_MS), "a duration from five heartbeats to {max}"),
+        optional("drain_timeout", Millis(0, 24 * HOUR), "a duration from {min} to {max}"),
+        optional("reset_after", Millis(0, 10 * MINUTE), "a duration from {min} to {max}"),
+        optional("stop_timeout", Millis(0, 24 * HOUR), "a duration from {min} to {max}"),
     ],
     synonyms: &[
         ("interval", "heartbeat"),
@@ -120,11 +181,15 @@ pub(crate) static TIMING: Section = Section {
 pub(crate) static HOST: Section = Section {
     place: "in an entry of `hosts`",
     keys: &[
-        required("name", "a host name of 1 to 63 characters from a-z, A-Z, 0-9, `-` and `.`"),
-        required("gossip", "an address and a port such as `192.0.2.11:7953` or `\"[2001:db8::11]:7953\"`"),
-        required("interface", "the name of the interface that receives client traffic, such as `eth0`"),
-        optional("weight", "an integer from 0 to 100"),
-        optional("accept_apply", "`true` or `false`"),
+        required("name", Text, "a host name of 1 to 63 characters from a-z, A-Z, 0-9, `-` and `.`"),
+        required(
+            "gossip",
+            Text,
+            "an address and a port such as `192.0.2.11:7953` or `\"[2001:db8::11]:7953\"`",
+        ),
+        required("interface", Text, "the name of the interface that receives client traffic, such as `eth0`"),
+        optional("weight", Integer(0, MAX_WEIGHT as u32), "an integer from {min} to {max}"),
+        optional("accept_apply", Boolean, "`true` or `false`"),
     ],
     synonyms: &[
         ("host", "name"),
@@ -144,7 +209,7 @@ pub(crate) static HOST: Section = Section {
 
 pub(crate) static METRICS: Section = Section {
     place: "under `metrics`",
-    keys: &[required("listen", "an address and a port such as `127.0.0.1:9946`")],
+    keys: &[required("listen", Text, "an address and a port such as `127.0.0.1:9946`")],
     synonyms: &[("address", "listen"), ("bind", "listen"), ("port", "listen")],
 };
 
@@ -153,9 +218,10 @@ pub(crate) static SYNC: Section = Section {
     keys: &[
         required(
             "interface",
+            Text,
             "the name of an interface on a network that only the directors use, such as `eth1`",
         ),
-        required("id", "an integer from 1 to 255 that is unique to this cluster"),
+        required("id", Integer(1, 255), "an integer from {min} to {max} that is unique to this cluster"),
     ],
     synonyms: &[
         ("mcast_interface", "interface"),
@@ -168,41 +234,63 @@ pub(crate) static SYNC: Section = Section {
 };
 
 /// Description of valid values in [`IPVS_TIMEOUTS`].
-const TIMEOUT: &str = "a duration in whole seconds from 1s to 480h";
+const TIMEOUT: &str = "a duration in whole seconds from {min} to {max}";
 
 pub(crate) static IPVS_TIMEOUTS: Section = Section {
     place: "under `ipvs_timeouts`",
-    keys: &[optional("tcp", TIMEOUT), optional("tcpfin", TIMEOUT), optional("udp", TIMEOUT)],
+    keys: &[
+        optional("tcp", IPVS_TIMEOUT, TIMEOUT),
+        optional("tcpfin", IPVS_TIMEOUT, TIMEOUT),
+        optional("udp", IPVS_TIMEOUT, TIMEOUT),
+    ],
     synonyms: &[("tcp_fin", "tcpfin"), ("fin", "tcpfin"), ("finwait", "tcpfin")],
 };
 
 pub(crate) static SERVICE: Section = Section {
     place: "in an entry of `services`",
     keys: &[
-        required("name", "a name of 1 to 32 characters from a-z, 0-9 and `-`"),
+        required("name", Label, "a name of 1 to 32 characters from a-z, 0-9 and `-`"),
         // Required except for the service `default`; read/services.rs checks that.
-        optional("ports", "a list of ports (1 to 65535) or ranges such as `8000-8010`"),
-        optional("protocols", "a list with `tcp` or `udp`, and optionally `ah`, `esp`, `gre` or `l2tp`"),
-        optional("mode", "`shared`, `single` or `off`"),
+        optional(
+            "ports",
+            List(&AnyOf(&[PORT, Span]), MAX_PORTS),
+            "a list of ports (1 to 65535) or ranges such as `8000-8010`",
+        ),
+        optional(
+            "protocols",
+            List(&Keywords(protocols), Protocol::ALL.len() + Portless::ALL.len()),
+            "a list with `tcp` or `udp`, and optionally `ah`, `esp`, `gre` or `l2tp`",
+        ),
+        optional("mode", Keywords(words::<Mode>), "`shared`, `single` or `off`"),
         optional(
             "hosts",
+            List(&AnyOf(&[Text, Mapping(&SERVICE_HOST)]), MAX_HOSTS),
             "a list of the hosts that may serve this service, each a name or a mapping with `name` and `weight`",
         ),
-        optional("preempt", "`true` or `false`"),
+        optional("preempt", Boolean, "`true` or `false`"),
         optional(
             "follows",
+            Label,
             "the name of another service whose host each client should also use for this one",
         ),
-        optional("preempt_delay", "a duration from 1s to 1h"),
-        optional("cut_connections", "`true` or `false`"),
-        optional("affinity", "`client`, `network` or `client-port`"),
-        optional("track", "`auto`, `always`, `sessions` or `never`"),
-        optional("vips", "a list with a subset of the top-level VIPs"),
-        optional("all_failed", "`serve` or `silent`"),
-        optional("check", "a mapping with at least `type`, or a list of them"),
-        optional("track_interfaces", "a list of interface names"),
-        optional("role_hooks", "a list of mappings with `when` and `command`"),
-        optional("backends", "a mapping with at least `method` and `servers`"),
+        optional("preempt_delay", Millis(SECOND, HOUR), "a duration from {min} to {max}"),
+        optional("cut_connections", Boolean, "`true` or `false`"),
+        optional("affinity", Keywords(words::<Affinity>), "`client`, `network` or `client-port`"),
+        optional("track", Keywords(words::<Track>), "`auto`, `always`, `sessions` or `never`"),
+        optional("vips", List(&Text, MAX_VIPS), "a list with a subset of the top-level VIPs"),
+        optional("all_failed", Keywords(words::<AllFailed>), "`serve` or `silent`"),
+        optional(
+            "check",
+            AnyOf(&[Check, List(&Check, 16)]),
+            "a mapping with at least `type`, or a list of them",
+        ),
+        optional("track_interfaces", List(&Text, MAX_TRACKED_INTERFACES), "a list of interface names"),
+        optional(
+            "role_hooks",
+            List(&Mapping(&ROLE_HOOK), MAX_ROLE_HOOKS),
+            "a list of mappings with `when` and `command`",
+        ),
+        optional("backends", Mapping(&BACKENDS), "a mapping with at least `method` and `servers`"),
     ],
     synonyms: &[
         ("protocol", "protocols"),
@@ -231,11 +319,19 @@ pub(crate) static SERVICE: Section = Section {
 pub(crate) static ROLE_HOOK: Section = Section {
     place: "in an entry of `role_hooks`",
     keys: &[
-        required("when", "a list with one or more of `active`, `standby`, `fault` and `stopped`"),
-        required("command", "a list with the absolute path of an executable, followed by its arguments"),
-        optional("user", "a user name or numeric user ID"),
-        optional("timeout", "a duration from 100ms to 10m"),
-        optional("repeat", "`true` or `false`"),
+        required(
+            "when",
+            List(&Keywords(words::<Role>), Role::ALL.len()),
+            "a list with one or more of `active`, `standby`, `fault` and `stopped`",
+        ),
+        required(
+            "command",
+            COMMAND,
+            "a list with the absolute path of an executable, followed by its arguments",
+        ),
+        optional("user", Text, "a user name or numeric user ID"),
+        optional("timeout", Millis(100, 10 * MINUTE), "a duration from {min} to {max}"),
+        optional("repeat", Boolean, "`true` or `false`"),
     ],
     synonyms: &[("on", "when"), ("script", "command")],
 };
@@ -243,8 +339,8 @@ pub(crate) static ROLE_HOOK: Section = Section {
 pub(crate) static SERVICE_HOST: Section = Section {
     place: "in an entry of a service's `hosts`",
     keys: &[
-        required("name", "the name of a host in the top-level `hosts`"),
-        optional("weight", "an integer from 0 to 100"),
+        required("name", Text, "the name of a host in the top-level `hosts`"),
+        optional("weight", Integer(0, MAX_WEIGHT as u32), "an integer from {min} to {max}"),
     ],
     synonyms: &[("host", "name"), ("hostname", "name"), ("priority", "weight")],
 };
@@ -252,40 +348,58 @@ pub(crate) static SERVICE_HOST: Section = Section {
 pub(crate) static CHECK: Section = Section {
     place: "under `check`",
     keys: &[
-        required("type", "`tcp`, `tls`, `http`, `https`, `dns`, `udp`, `smtp` or `exec`"),
-        optional("port", "a port from 1 to 65535"),
-        optional("path", "a URL path that starts with `/`"),
-        optional("host", "the server's name, such as `www.example.org`"),
-        optional("status", "a status from 100 to 599, a range such as `200-299`, or a list of them"),
-        optional("header", "a header name and value such as `\"Content-Type: text/plain\"`"),
-        optional("body", "a single-line string of 1 to 1024 bytes"),
-        optional("digest", "an MD5 digest (32 hexadecimal digits)"),
-        optional("send", "up to 1024 bytes in hexadecimal, such as `0aff`"),
+        required(
+            "type",
+            Keywords(words::<CheckType>),
+            "`tcp`, `tls`, `http`, `https`, `dns`, `udp`, `smtp` or `exec`",
+        ),
+        optional("port", PORT, "a port from {min} to {max}"),
+        optional("path", Text, "a URL path that starts with `/`"),
+        optional("host", Text, "the server's name, such as `www.example.org`"),
+        optional(
+            "status",
+            AnyOf(&[STATUS, Span, List(&AnyOf(&[STATUS, Span]), 16)]),
+            "a status from {min} to {max}, a range such as `200-299`, or a list of them",
+        ),
+        optional("header", Text, "a header name and value such as `\"Content-Type: text/plain\"`"),
+        optional("body", Text, "a single-line string of 1 to 1024 bytes"),
+        optional("digest", Text, "an MD5 digest (32 hexadecimal digits)"),
+        optional("send", Text, "up to 1024 bytes in hexadecimal, such as `0aff`"),
         optional(
             "reply",
+            Text,
             "`any`, or the first bytes of the reply in hexadecimal, where `x` matches any digit",
         ),
-        optional("query", "the domain name to query"),
-        optional("record", "one of `A`, `AAAA`, `SOA`, `NS`, `MX`, `TXT`, `PTR`, `CNAME`, `SRV`"),
+        optional("query", Text, "the domain name to query"),
+        optional(
+            "record",
+            Keywords(words::<RecordType>),
+            "one of `A`, `AAAA`, `SOA`, `NS`, `MX`, `TXT`, `PTR`, `CNAME`, `SRV`",
+        ),
         optional(
             "rcode",
+            Keywords(words::<Rcode>),
             "one of `NOERROR`, `FORMERR`, `SERVFAIL`, `NXDOMAIN`, `NOTIMP`, `REFUSED`, `NOTAUTH`",
         ),
-        optional("answer", "the record data, as a single line of 1 to 1024 bytes"),
-        optional("ca", "the path of a PEM file with the certificates to trust"),
-        optional("verify", "`true` or `false`"),
-        optional("client_cert", "the path of a PEM file with the client certificate"),
-        optional("client_key", "the path of a PEM file with the private key of `client_cert`"),
-        optional("command", "a list with the absolute path of an executable, followed by its arguments"),
-        optional("user", "a user name or numeric user ID"),
-        optional("interval", "a duration from 100ms to 1h"),
-        optional("timeout", "a duration from 10ms up to `interval`"),
-        optional("fall", "an integer from 1 to 100"),
-        optional("rise", "an integer from 1 to 100"),
-        optional("feedback", "`true` or `false`"),
-        optional("role", "`true` or `false`"),
-        optional("active_only", "`true` or `false`"),
-        optional("start_period", "a duration from 0s to 1h"),
+        optional("answer", Text, "the record data, as a single line of 1 to 1024 bytes"),
+        optional("ca", Text, "the path of a PEM file with the certificates to trust"),
+        optional("verify", Boolean, "`true` or `false`"),
+        optional("client_cert", Text, "the path of a PEM file with the client certificate"),
+        optional("client_key", Text, "the path of a PEM file with the private key of `client_cert`"),
+        optional(
+            "command",
+            COMMAND,
+            "a list with the absolute path of an executable, followed by its arguments",
+        ),
+        optional("user", Text, "a user name or numeric user ID"),
+        optional("interval", Millis(100, HOUR), "a duration from {min} to {max}"),
+        optional("timeout", Millis(10, HOUR), "a duration from {min} up to `interval`"),
+        optional("fall", Integer(1, 100), "an integer from {min} to {max}"),
+        optional("rise", Integer(1, 100), "an integer from {min} to {max}"),
+        optional("feedback", Boolean, "`true` or `false`"),
+        optional("role", Boolean, "`true` or `false`"),
+        optional("active_only", Boolean, "`true` or `false`"),
+        optional("start_period", Millis(0, HOUR), "a duration from {min} to {max}"),
     ],
     synonyms: &[
         ("kind", "type"),
@@ -326,29 +440,43 @@ pub(crate) static CHECK: Section = Section {
 pub(crate) static BACKENDS: Section = Section {
     place: "under `backends`",
     keys: &[
-        required("method", "`nat`, `direct` or `tunnel`"),
-        optional("tunnel", "a mapping with `type`, and with `port` if the type is `gue`"),
-        optional("engine", "`auto`, `ipvs` or `nft`"),
+        required("method", Keywords(words::<Method>), "`nat`, `direct` or `tunnel`"),
+        optional("tunnel", Mapping(&TUNNEL), "a mapping with `type`, and with `port` if the type is `gue`"),
+        optional("engine", Keywords(words::<Engine>), "`auto`, `ipvs` or `nft`"),
         optional(
             "scheduler",
+            Keywords(words::<Scheduler>),
             "one of `rr`, `wrr`, `lc`, `wlc`, `lblc`, `lblcr`, `dh`, `sh`, `mh`, `sed`, `nq`, `fo`, `ovf`",
         ),
         optional(
             "flags",
+            List(&Keywords(words::<Flag>), Flag::ALL.len()),
             "a list of `ops`, `sh-fallback`, `sh-port`, `mh-fallback`, `mh-port`, `flag-1`, `flag-2`, `flag-3`",
         ),
-        optional("persistence", "a duration in whole seconds from 1s to 24h"),
-        optional("netmask", "a mask such as `255.255.255.0`, or for IPv6 a prefix length from 1 to 128"),
-        optional("fwmark", "an integer from 1 to 4294967295"),
-        optional("gateway", "a mapping with `address` and `interface`"),
-        optional("snat", "`true` or `false`"),
-        optional("test_client", "an unused IP address, for example from the clients' network"),
-        optional("quorum", "an integer from 1 to the number of servers, or a mapping with `weight`"),
-        optional("sorry", "a mapping with at least `address`"),
-        optional("slow_start", "a duration from 1s to 1h"),
-        optional("inhibit_on_failure", "`true` or `false`"),
-        required("servers", "a list of 1 to 256 servers, each with `address`"),
-        optional("check", "a mapping with at least `type`"),
+        optional("persistence", Millis(SECOND, 24 * HOUR), "a duration in whole seconds from {min} to {max}"),
+        optional(
+            "netmask",
+            Text,
+            "a mask such as `255.255.255.0`, or for IPv6 a prefix length from 1 to 128",
+        ),
+        optional("fwmark", Integer(1, u32::MAX), "an integer from {min} to {max}"),
+        optional("gateway", Mapping(&GATEWAY), "a mapping with `address` and `interface`"),
+        optional("snat", Boolean, "`true` or `false`"),
+        optional("test_client", Text, "an unused IP address, for example from the clients' network"),
+        optional(
+            "quorum",
+            AnyOf(&[Integer(1, MAX_SERVERS as u32), Mapping(&QUORUM)]),
+            "an integer from {min} to the number of servers, or a mapping with `weight`",
+        ),
+        optional("sorry", Mapping(&SORRY), "a mapping with at least `address`"),
+        optional("slow_start", Millis(SECOND, HOUR), "a duration from {min} to {max}"),
+        optional("inhibit_on_failure", Boolean, "`true` or `false`"),
+        required(
+            "servers",
+            List(&Mapping(&SERVER), MAX_SERVERS),
+            "a list of 1 to {max} servers, each with `address`",
+        ),
+        optional("check", Check, "a mapping with at least `type`"),
     ],
     synonyms: &[
         ("forward", "method"),
@@ -374,15 +502,18 @@ pub(crate) static BACKENDS: Section = Section {
 
 pub(crate) static TUNNEL: Section = Section {
     place: "under `tunnel`",
-    keys: &[required("type", "`ipip`, `gue` or `gre`"), optional("port", "a port from 1 to 65535")],
+    keys: &[
+        required("type", Keywords(words::<TunnelType>), "`ipip`, `gue` or `gre`"),
+        optional("port", PORT, "a port from {min} to {max}"),
+    ],
     synonyms: &[("tun-type", "type"), ("tun_type", "type"), ("tun-port", "port"), ("tun_port", "port")],
 };
 
 pub(crate) static GATEWAY: Section = Section {
     place: "under `gateway`",
     keys: &[
-        required("address", "an IP address that is neither a VIP nor assigned to a host"),
-        required("interface", "the name of the interface on the real servers' network, such as `eth1`"),
+        required("address", Text, "an IP address that is neither a VIP nor assigned to a host"),
+        required("interface", Text, "the name of the interface on the real servers' network, such as `eth1`"),
     ],
     synonyms: &[("ip", "address"), ("dev", "interface"), ("device", "interface"), ("iface", "interface")],
 };
@@ -390,8 +521,8 @@ pub(crate) static GATEWAY: Section = Section {
 pub(crate) static QUORUM: Section = Section {
     place: "under `quorum`",
     keys: &[
-        required("weight", "an integer from 1 to 16776960"),
-        optional("hysteresis", "an integer below `weight`"),
+        required("weight", Integer(1, MAX_TOTAL_WEIGHT), "an integer from {min} to {max}"),
+        optional("hysteresis", Integer(0, MAX_TOTAL_WEIGHT - 1), "an integer below `weight`"),
     ],
     synonyms: &[("weights", "weight"), ("sum", "weight")],
 };
@@ -399,8 +530,8 @@ pub(crate) static QUORUM: Section = Section {
 pub(crate) static SORRY: Section = Section {
     place: "under `sorry`",
     keys: &[
-        required("address", "an IP address, or `local` for the director itself"),
-        optional("port", "a port from 1 to 65535"),
+        required("address", Text, "an IP address, or `local` for the director itself"),
+        optional("port", PORT, "a port from {min} to {max}"),
     ],
     synonyms: &[("addr", "address"), ("ip", "address"), ("server", "address")],
 };
@@ -408,12 +539,12 @@ pub(crate) static SORRY: Section = Section {
 pub(crate) static SERVER: Section = Section {
     place: "in an entry of `servers`",
     keys: &[
-        required("address", "an IP address, or `local` for the director itself"),
-        optional("port", "a port from 1 to 65535"),
-        optional("weight", "an integer from 0 to 65535"),
-        optional("u_threshold", "an integer from 0 to 2147483647"),
-        optional("l_threshold", "an integer from 0 to `u_threshold`"),
-        optional("check", "a mapping with at least `type`"),
+        required("address", Text, "an IP address, or `local` for the director itself"),
+        optional("port", PORT, "a port from {min} to {max}"),
+        optional("weight", Integer(0, u16::MAX as u32), "an integer from {min} to {max}"),
+        optional("u_threshold", THRESHOLD, "an integer from {min} to {max}"),
+        optional("l_threshold", THRESHOLD, "an integer from {min} to `u_threshold`"),
+        optional("check", Check, "a mapping with at least `type`"),
     ],
     synonyms: &[
         ("addr", "address"),
@@ -427,101 +558,4 @@ pub(crate) static SERVER: Section = Section {
 };
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::keywords::{
-        Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless, Protocol, Rcode,
-        RecordType, Scheduler, Track, TunnelType, Xdp,
-    };
-
-    fn names<W: Keyword>(section: &Section, key: &str) {
-        assert_lists_keywords(section, key, &words::<W>());
-    }
-
-    fn words<W: Keyword>() -> Vec<&'static str> {
-        W::ALL.iter().map(|word| word.as_str()).collect()
-    }
-
-    fn assert_lists_keywords(section: &Section, key: &str, words: &[&str]) {
-        let key = section.keys.iter().find(|found| found.name == key).unwrap();
-        let told: Vec<&str> = key.expected.split('`').skip(1).step_by(2).collect();
-        assert_eq!(told, words, "what `{}` says that it expects", key.name);
-    }
-
-    #[test]
-    fn messages_list_every_keyword() {
-        names::<Link>(&TOP, "link");
-        names::<Affinity>(&TOP, "affinity");
-        names::<Partition>(&TOP, "partition");
-        names::<Mode>(&SERVICE, "mode");
-        assert_lists_keywords(&SERVICE, "protocols", &[words::<Protocol>(), words::<Portless>()].concat());
-        names::<Method>(&BACKENDS, "method");
-        names::<Engine>(&BACKENDS, "engine");
-        names::<TunnelType>(&TUNNEL, "type");
-        names::<Scheduler>(&BACKENDS, "scheduler");
-        names::<Flag>(&BACKENDS, "flags");
-        names::<Xdp>(&TOP, "xdp");
-        names::<Affinity>(&SERVICE, "affinity");
-        names::<Track>(&SERVICE, "track");
-        names::<AllFailed>(&SERVICE, "all_failed");
-        names::<RecordType>(&CHECK, "record");
-        names::<Rcode>(&CHECK, "rcode");
-    }
-
-    #[test]
-    fn synonyms_map_to_keys_and_do_not_shadow_them() {
-        for section in ALL {
-            for (other, right) in section.synonyms {
-                assert!(section.names().any(|name| name == *right), "{other} -> {right} {}", section.place);
-                assert!(section.names().all(|name| name != *other), "{other} {}", section.place);
-            }
-        }
-    }
-
-    #[test]
-    fn every_key_is_documented() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
-        let page = std::fs::read_to_string(page).unwrap();
-        // The text that precedes each section's table. Small sections only have a row in their parent's table.
-        let tables = [
-            (&TOP, "\n## Top level\n"),
-            (&TIMING, "\n## `timing`\n"),
-            (&HOST, "\n## `hosts`\n"),
-            (&METRICS, "\n### `metrics`\n"),
-            (&SYNC, "\n`sync` makes"),
-            (&IPVS_TIMEOUTS, "\n`ipvs_timeouts` says"),
-            (&SERVICE, "\n## `services`\n"),
-            (&CHECK, "\n### `check`\n"),
-            (&BACKENDS, "\n### `backends`\n"),
-            (&SERVER, "\nAn entry of `servers`:\n"),
-        ];
-        for (section, before) in tables {
-            let (_, table) = page.split_once(before).unwrap();
-            let rows = table.lines().skip_while(|line| !line.starts_with("| Key |"));
-            let rows: Vec<&str> = rows.take_while(|line| line.starts_with('|')).skip(2).collect();
-            for key in section.keys {
-                let begins = format!("| `{}` | ", key.name);
-                let row = rows.iter().find_map(|row| row.strip_prefix(&begins));
-                let row = row.unwrap_or_else(|| panic!("`{}` {} has no row", key.name, section.place));
-                let required =
-                    row.starts_with("required |") || key.name == "ports" && row.starts_with("required");
-                assert_eq!(required, key.required || key.name == "ports", "`{}` {}", key.name, section.place);
-            }
-            assert_eq!(rows.len(), section.keys.len(), "keys {}", section.place);
-        }
-        for (section, owner) in
-            [(&TUNNEL, "tunnel"), (&GATEWAY, "gateway"), (&SORRY, "sorry"), (&SERVICE_HOST, "hosts")]
-        {
-            let rows = || page.lines().filter(|line| line.starts_with(&format!("| `{owner}` |")));
-            for key in section.keys {
-                let named = [format!("{}:", key.name), format!("`{}`", key.name)];
-                assert!(
-                    rows().any(|row| named.iter().any(|named| row.contains(named.as_str()))),
-                    "`{}` {}",
-                    key.name,
-                    section.place
-                );
-            }
-        }
-    }
-}
+mod tests;

@@ -10,6 +10,7 @@ use crate::duration::{self, ParseDurationError};
 use crate::keywords::Keyword;
 use crate::nearest::nearest;
 use crate::problem::{Draft, Pos, Sink, quote_value};
+use crate::schema::{Key, Type};
 use crate::tree::{Node, Value};
 
 /// A YAML value, with the context needed to report an error about it.
@@ -18,7 +19,9 @@ pub(crate) struct Slot<'n> {
     /// How error messages refer to the value, such as "`weight`" or "an entry of `vips`".
     pub(crate) label: String,
     /// Description of valid values.
-    pub(crate) expected: &'static str,
+    pub(crate) expected: String,
+    /// The declared type, which has the limits of the value.
+    pub(crate) declared: &'static Type,
     /// The position to report: that of the value, or that of the key if there is no value.
     pub(crate) at: Pos,
     pub(crate) node: &'n Node,
@@ -33,14 +36,14 @@ pub(crate) struct Located<T> {
 
 impl<'n> Slot<'n> {
     /// Creates a slot for the value of `key`.
-    pub(crate) fn for_key(key: &str, expected: &'static str, key_at: Pos, node: &'n Node) -> Self {
+    pub(crate) fn for_key(key: &'static Key, key_at: Pos, node: &'n Node) -> Self {
         let at = if matches!(node.value, Value::Null) { key_at } else { node.at };
-        Self { label: format!("`{key}`"), expected, at, node }
+        Self { label: format!("`{}`", key.name), expected: key.expected(), declared: &key.value, at, node }
     }
 
     /// Reports an invalid value. The message is the label followed by `what`.
     pub(crate) fn report_invalid<'s>(&self, sink: &'s mut Sink, what: impl Display) -> &'s mut Draft {
-        sink.report(self.at, format!("{} {what}", self.label)).expected(self.expected)
+        sink.report(self.at, format!("{} {what}", self.label)).expected(&self.expected)
     }
 
     /// Reports a value that is valid by itself but conflicts with another, so that listing the valid values would not help.
@@ -79,8 +82,14 @@ impl<'n> Slot<'n> {
         None
     }
 
-    /// Reads a decimal integer within `range`.
-    pub(crate) fn number(&self, range: RangeInclusive<u32>, sink: &mut Sink) -> Option<u32> {
+    /// Reads a decimal integer within the declared range.
+    pub(crate) fn number(&self, sink: &mut Sink) -> Option<u32> {
+        debug_assert!(self.declared.integers().is_some(), "{} is not declared as an integer", self.label);
+        self.number_within(self.declared.integers()?, sink)
+    }
+
+    /// Reads a decimal integer whose range depends on another value.
+    pub(crate) fn number_within(&self, range: RangeInclusive<u32>, sink: &mut Sink) -> Option<u32> {
         let (text, quoted) = self.scalar(sink)?;
         let decimal = !text.is_empty()
             && text.bytes().all(|b| b.is_ascii_digit())
@@ -130,7 +139,7 @@ impl<'n> Slot<'n> {
 
     /// Reads a port number.
     pub(crate) fn port(&self, sink: &mut Sink) -> Option<u16> {
-        self.number(1..=65535, sink).and_then(|port| u16::try_from(port).ok())
+        self.number(sink).and_then(|port| u16::try_from(port).ok())
     }
 
     /// Reads one of the keywords of `W`.
@@ -147,8 +156,8 @@ impl<'n> Slot<'n> {
     }
 
     /// Reads a duration that must be a whole number of seconds, which is the unit that the kernel uses.
-    pub(crate) fn seconds(&self, range: RangeInclusive<Duration>, sink: &mut Sink) -> Option<Duration> {
-        let duration = self.duration(range, sink)?;
+    pub(crate) fn seconds(&self, sink: &mut Sink) -> Option<Duration> {
+        let duration = self.duration(sink)?;
         if duration.subsec_nanos() != 0 {
             self.report_invalid(sink, format_args!("is {}", duration::print(duration)));
             return None;
@@ -156,8 +165,10 @@ impl<'n> Slot<'n> {
         Some(duration)
     }
 
-    /// Reads a duration within `range`.
-    pub(crate) fn duration(&self, range: RangeInclusive<Duration>, sink: &mut Sink) -> Option<Duration> {
+    /// Reads a duration within the declared range.
+    pub(crate) fn duration(&self, sink: &mut Sink) -> Option<Duration> {
+        debug_assert!(self.declared.durations().is_some(), "{} is not declared as a duration", self.label);
+        let range = self.declared.durations()?;
         let text = self.text(sink)?;
         match duration::parse(text) {
             Ok(duration) if range.contains(&duration) => return Some(duration),
@@ -213,14 +224,11 @@ impl<'n> Slot<'n> {
         Some(address)
     }
 
-    /// Reads a non-empty list and returns its entries as slots labelled "an entry of …". At most `most` entries are
-    /// returned, because callers may compare every pair of entries.
-    pub(crate) fn list(
-        &self,
-        entry_expected: &'static str,
-        most: usize,
-        sink: &mut Sink,
-    ) -> Option<Vec<Slot<'n>>> {
+    /// Reads a non-empty list and returns its entries as slots labelled "an entry of …". No more than the declared
+    /// number are returned, because callers may compare every pair of entries.
+    pub(crate) fn list(&self, entry_expected: &'static str, sink: &mut Sink) -> Option<Vec<Slot<'n>>> {
+        debug_assert!(self.declared.entries().is_some(), "{} is not declared as a list", self.label);
+        let (declared, most) = self.declared.entries()?;
         let items = match &self.node.value {
             Value::List(items) => items,
             Value::Null => {
@@ -250,7 +258,8 @@ impl<'n> Slot<'n> {
         }
         let slot = |node: &'n Node| Slot {
             label: format!("an entry of {}", self.label),
-            expected: entry_expected,
+            expected: declared.describe(entry_expected),
+            declared,
             at: node.at,
             node,
         };

@@ -4,9 +4,6 @@ use crate::problem::Sink;
 use crate::slot::Slot;
 use crate::tree::Value;
 
-/// Maximum number of words in a command.
-const MAX_WORDS: usize = 64;
-
 /// Reads a command. `PATH` is not searched, because the same config must refer to the same binary on every host.
 pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<String>> {
     if let Value::Scalar { text, .. } = &slot.node.value
@@ -19,7 +16,7 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<String>> {
         });
         return None;
     }
-    let entries = slot.list("a command argument", MAX_WORDS, sink)?;
+    let entries = slot.list("a command argument", sink)?;
     let mut words = Vec::new();
     for (i, entry) in entries.iter().enumerate() {
         let Some(text) = entry.text(sink) else { continue };

@@ -2,11 +2,9 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::Duration;
 
 use crate::fields::Fields;
-use crate::keywords::{Engine, Flag, Keyword, Method, Scheduler, TunnelType};
-use crate::limits::MAX_SERVERS;
+use crate::keywords::{Engine, Flag, Method, Scheduler, TunnelType};
 use crate::model::{Backends, Gateway, Netmask, Quorum, Server, Tunnel};
 use crate::problem::Sink;
 use crate::read::backends_context::Context;
@@ -16,15 +14,9 @@ use crate::schema;
 use crate::slot::Slot;
 use crate::tree::Value;
 
-const PERSISTENCE_MIN: Duration = Duration::from_secs(1);
-const PERSISTENCE_MAX: Duration = Duration::from_secs(24 * 3600);
-const SLOW_START_MIN: Duration = Duration::from_secs(1);
 /// Description of the valid values for `flags`.
 const FLAGS: &str =
     "one of `ops`, `sh-fallback`, `sh-port`, `mh-fallback`, `mh-port`, `flag-1`, `flag-2`, `flag-3`";
-/// Maximum total weight: the maximum number of servers times the maximum weight of each.
-const WEIGHT_MAX: u32 = MAX_SERVERS as u32 * u16::MAX as u32;
-const SLOW_START_MAX: Duration = Duration::from_secs(3600);
 
 /// Reads `backends`. `marks` maps the firewall marks of earlier services to their line numbers.
 pub(super) fn read(
@@ -39,9 +31,7 @@ pub(super) fn read(
     let engine = optional(fields.get("engine"), Engine::Auto, |slot| engine(slot, method, sink));
     let scheduler = optional(fields.get("scheduler"), Scheduler::Mh, |slot| slot.keyword(sink));
     let flags = optional(fields.get("flags"), Vec::new(), |slot| flags(slot, scheduler, sink));
-    let persistence = optional(fields.get("persistence"), None, |slot| {
-        slot.seconds(PERSISTENCE_MIN..=PERSISTENCE_MAX, sink).map(Some)
-    });
+    let persistence = optional(fields.get("persistence"), None, |slot| slot.seconds(sink).map(Some));
     let netmask = optional(fields.get("netmask"), None, |slot| {
         if fields.get("persistence").is_none() {
             slot.conflict(sink, "has no effect without `persistence`").hint(
@@ -57,9 +47,7 @@ pub(super) fn read(
         test_client(slot, context, (method, snat), sink).map(Some)
     });
     let sorry = optional(fields.get("sorry"), None, |slot| servers::sorry(slot, context, sink).map(Some));
-    let slow_start = optional(fields.get("slow_start"), None, |slot| {
-        slot.duration(SLOW_START_MIN..=SLOW_START_MAX, sink).map(Some)
-    });
+    let slow_start = optional(fields.get("slow_start"), None, |slot| slot.duration(sink).map(Some));
     let inhibit = optional(fields.get("inhibit_on_failure"), true, |slot| slot.boolean(sink));
     let problems = sink.len();
     let servers = fields.get("servers").map(|slot| servers::read(slot, context, sink)).unwrap_or_default();
@@ -123,7 +111,7 @@ fn tunnel(slot: &Slot<'_>, method: Option<Method>, sink: &mut Sink) -> Option<Tu
 }
 
 fn flags(slot: &Slot<'_>, scheduler: Option<Scheduler>, sink: &mut Sink) -> Option<Vec<Flag>> {
-    let entries = slot.list(FLAGS, Flag::ALL.len(), sink)?;
+    let entries = slot.list(FLAGS, sink)?;
     let mut flags: Vec<Flag> = Vec::new();
     for entry in &entries {
         let Some(flag) = entry.keyword::<Flag>(sink) else { continue };
@@ -199,7 +187,7 @@ pub(crate) fn ipv4_netmask(length: u8) -> Ipv4Addr {
 }
 
 fn fwmark(slot: &Slot<'_>, marks: &mut HashMap<u32, usize>, sink: &mut Sink) -> Option<u32> {
-    let mark = slot.number(1..=u32::MAX, sink)?;
+    let mark = slot.number(sink)?;
     if let Some(line) = marks.get(&mark) {
         slot.report_invalid(sink, format_args!("repeats the mark {mark}"))
             .expected("a different mark for each service")
@@ -254,7 +242,7 @@ fn quorum(slot: &Slot<'_>, servers: Option<&[Server]>, sink: &mut Sink) -> Optio
     if matches!(slot.node.value, Value::Mapping(_)) {
         return by_weight(slot, sink);
     }
-    let quorum = u16::try_from(slot.number(1..=u32::from(u16::MAX), sink)?).ok()?;
+    let quorum = u16::try_from(slot.number(sink)?).ok()?;
     if let Some(servers) = servers.filter(|servers| servers.len() < usize::from(quorum)) {
         slot.report_invalid(
             sink,
@@ -266,8 +254,10 @@ fn quorum(slot: &Slot<'_>, servers: Option<&[Server]>, sink: &mut Sink) -> Optio
 
 fn by_weight(slot: &Slot<'_>, sink: &mut Sink) -> Option<Quorum> {
     let fields = Fields::open(slot, &schema::QUORUM, sink)?;
-    let weight = fields.get("weight")?.number(1..=WEIGHT_MAX, sink);
-    let hysteresis =
-        optional(fields.get("hysteresis"), 0, |slot| slot.number(0..=weight.unwrap_or(WEIGHT_MAX) - 1, sink));
+    let weight = fields.get("weight")?.number(sink);
+    let hysteresis = optional(fields.get("hysteresis"), 0, |slot| match weight {
+        Some(weight) => slot.number_within(0..=weight - 1, sink),
+        None => slot.number(sink),
+    });
     Some(Quorum::Weight { weight: weight?, hysteresis: hysteresis? })
 }

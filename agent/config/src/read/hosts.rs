@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::address::{family, invalid_gossip_reason};
 use crate::fields::Fields;
-use crate::limits::{GOSSIP_PORT, MAX_HOSTS, MAX_WEIGHT};
+use crate::limits::GOSSIP_PORT;
 use crate::model::Host;
 use crate::problem::Sink;
 use crate::read::{name, optional};
@@ -30,8 +30,7 @@ pub(super) struct Hosts {
 
 /// Reads `hosts`.
 pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
-    let entries =
-        slot.list("a mapping with `name`, `gossip` and `interface`", MAX_HOSTS, sink).unwrap_or_default();
+    let entries = slot.list("a mapping with `name`, `gossip` and `interface`", sink).unwrap_or_default();
     let mut read = Hosts { count: entries.len(), ..Hosts::default() };
     let mut names: HashMap<String, usize> = HashMap::new();
     let mut weights = Vec::new();
@@ -61,7 +60,7 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
         }
         let interface = host.get("interface").and_then(|slot| name::interface(slot, sink));
         let weight = optional(host.get("weight"), 1, |slot| {
-            slot.number(0..=u32::from(MAX_WEIGHT), sink).and_then(|weight| u8::try_from(weight).ok())
+            slot.number(sink).and_then(|weight| u8::try_from(weight).ok())
         });
         weights.push(weight);
         let accept_apply = optional(host.get("accept_apply"), true, |slot| slot.boolean(sink));

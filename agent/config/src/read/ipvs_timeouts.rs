@@ -1,7 +1,5 @@
 //! Parses the IPVS idle connection timeouts.
 
-use std::time::Duration;
-
 use crate::fields::Fields;
 use crate::model::IpvsTimeouts;
 use crate::problem::Sink;
@@ -9,14 +7,10 @@ use crate::read::optional;
 use crate::schema;
 use crate::slot::Slot;
 
-const MIN: Duration = Duration::from_secs(1);
-/// The kernel stores timeouts in ticks and accepts at most 2^31 of them.
-const MAX: Duration = Duration::from_secs(480 * 3600);
-
 /// Reads `ipvs_timeouts`.
 pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<IpvsTimeouts> {
     let fields = Fields::open(slot, &schema::IPVS_TIMEOUTS, sink)?;
-    let mut timeout = |key| optional(fields.get(key), None, |slot| slot.seconds(MIN..=MAX, sink).map(Some));
+    let mut timeout = |key| optional(fields.get(key), None, |slot| slot.seconds(sink).map(Some));
     let (tcp, tcpfin, udp) = (timeout("tcp"), timeout("tcpfin"), timeout("udp"));
     let timeouts = IpvsTimeouts { tcp: tcp?, tcpfin: tcpfin?, udp: udp? };
     if timeouts == IpvsTimeouts::default() {

@@ -45,7 +45,8 @@ use crate::tree::Node;
 pub(crate) fn config(root: &Node, sink: &mut Sink) -> Option<ClusterConfig> {
     let slot = Slot {
         label: "the configuration".to_owned(),
-        expected: "a mapping with at least `cluster`, `secret_file`, `vips` and `hosts`",
+        expected: "a mapping with at least `cluster`, `secret_file`, `vips` and `hosts`".into(),
+        declared: &schema::Type::Text,
         at: root.at,
         node: root,
     };
@@ -137,7 +138,7 @@ fn path(slot: &Slot<'_>, sink: &mut Sink) -> Option<PathBuf> {
 }
 
 fn slices(slot: &Slot<'_>, sink: &mut Sink) -> Option<u32> {
-    let slices = slot.number(0..=u32::MAX, sink)?;
+    let slices = slot.number_within(0..=u32::MAX, sink)?;
     if (MIN_SLICES..=MAX_SLICES).contains(&slices) && slices.is_power_of_two() {
         return Some(slices);
     }

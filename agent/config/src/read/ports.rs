@@ -1,13 +1,12 @@
 //! Parses the ports of a service.
 
-use crate::limits::MAX_PORTS;
 use crate::model::PortRange;
 use crate::problem::Sink;
 use crate::slot::{Located, Slot};
 
 /// Reads `ports`, a list of port numbers and ranges. Invalid entries are skipped.
 pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Vec<Located<PortRange>> {
-    let entries = slot.list("a port from 1 to 65535, or a range such as `8000-8010`", MAX_PORTS, sink);
+    let entries = slot.list("a port from {min} to {max}, or a range such as `8000-8010`", sink);
     let mut ports: Vec<Located<PortRange>> = Vec::new();
     for entry in entries.unwrap_or_default() {
         let Some(text) = entry.text(sink) else { continue };

@@ -1,12 +1,9 @@
 //! Parses a service's `role_hooks` and `track_interfaces`.
 
 use std::fmt::Display;
-use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use crate::fields::Fields;
-use crate::keywords::{Keyword, Role};
-use crate::limits::{MAX_ROLE_HOOKS, MAX_TRACKED_INTERFACES};
+use crate::keywords::Role;
 use crate::model::RoleHook;
 use crate::problem::Sink;
 use crate::read::check::kind::user;
@@ -14,15 +11,13 @@ use crate::read::{argv, name, optional};
 use crate::schema;
 use crate::slot::Slot;
 
-const TIMEOUT: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(600);
-
 pub(super) fn interfaces(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<String>> {
-    let entries = slot.list("an interface name", MAX_TRACKED_INTERFACES, sink)?;
+    let entries = slot.list("an interface name", sink)?;
     distinct(&entries, name::interface, sink)
 }
 
 pub(super) fn hooks(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<RoleHook>> {
-    let entries = slot.list("a mapping with `when` and `command`", MAX_ROLE_HOOKS, sink)?;
+    let entries = slot.list("a mapping with `when` and `command`", sink)?;
     let hooks: Vec<RoleHook> = entries.iter().filter_map(|entry| hook(entry, sink)).collect();
     (hooks.len() == entries.len()).then_some(hooks)
 }
@@ -30,12 +25,12 @@ pub(super) fn hooks(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<RoleHook>> {
 fn hook(entry: &Slot<'_>, sink: &mut Sink) -> Option<RoleHook> {
     let fields = Fields::open(entry, &schema::ROLE_HOOK, sink)?;
     let when = fields.get("when").and_then(|slot| {
-        let entries = slot.list("`active`, `standby`, `fault` or `stopped`", Role::ALL.len(), sink)?;
+        let entries = slot.list("`active`, `standby`, `fault` or `stopped`", sink)?;
         distinct(&entries, |entry, sink| entry.keyword::<Role>(sink), sink)
     });
     let command = fields.get("command").and_then(|slot| argv::read(slot, sink));
     let user = optional(fields.get("user"), None, |slot| user(slot, sink).map(Some));
-    let timeout = optional(fields.get("timeout"), RoleHook::TIMEOUT, |slot| slot.duration(TIMEOUT, sink));
+    let timeout = optional(fields.get("timeout"), RoleHook::TIMEOUT, |slot| slot.duration(sink));
     let repeat = optional(fields.get("repeat"), true, |slot| slot.boolean(sink));
     Some(RoleHook { when: when?, command: command?, user: user?, timeout: timeout?, repeat: repeat? })
 }

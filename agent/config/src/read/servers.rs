@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use crate::address::{family, unreachable_reason};
 use crate::fields::Fields;
-use crate::limits::MAX_SERVERS;
 use crate::model::{Server, ServerAddress, SorryServer};
 use crate::nearest::find_within_distance;
 use crate::problem::Sink;
@@ -18,12 +17,10 @@ use crate::tree::Value;
 
 /// The keyword for the director itself.
 const LOCAL: &str = "local";
-/// Maximum connection threshold. The kernel compares thresholds with signed counters.
-const THRESHOLD_MAX: u32 = i32::MAX.unsigned_abs();
 
 /// Reads `servers`. Invalid entries are skipped.
 pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Vec<Server> {
-    let entries = slot.list("a mapping with at least `address`", MAX_SERVERS, sink).unwrap_or_default();
+    let entries = slot.list("a mapping with at least `address`", sink).unwrap_or_default();
     let mut first_lines: HashMap<(ServerAddress, Option<u16>), usize> = HashMap::new();
     let mut weights = Vec::new();
     let mut servers = Vec::new();
@@ -36,7 +33,7 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> V
         }
         let Some(fields) = Fields::open(entry, &schema::SERVER, sink) else { continue };
         let weight = optional(fields.get("weight"), 1, |slot| {
-            slot.number(0..=u32::from(u16::MAX), sink).and_then(|weight| u16::try_from(weight).ok())
+            slot.number(sink).and_then(|weight| u16::try_from(weight).ok())
         });
         weights.push(weight);
         let Some(server) = server(&fields, weight, context, sink) else { continue };
@@ -66,7 +63,7 @@ fn server(
 ) -> Option<Server> {
     let address = fields.get("address").and_then(|slot| address(slot, context, sink));
     let port = optional(fields.get("port"), None, |slot| slot.port(sink).map(Some));
-    let mut threshold = |key| optional(fields.get(key), 0, |slot| slot.number(0..=THRESHOLD_MAX, sink));
+    let mut threshold = |key| optional(fields.get(key), 0, |slot| slot.number(sink));
     let (upper, lower) = (threshold("u_threshold"), threshold("l_threshold"));
     if let (Some(slot), Some(upper), Some(lower)) = (fields.get("l_threshold"), upper, lower)
         && lower > upper

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 
 use crate::fields::Fields;
-use crate::limits::{MAX_HOSTS, MAX_WEIGHT};
 use crate::model::ServiceHost;
 use crate::nearest::{find_normalized, find_within_distance};
 use crate::problem::Sink;
@@ -15,7 +14,7 @@ use crate::tree::Value;
 
 /// Reads a service's `hosts`. A list of all hosts in config order without weights is normalised to an empty list.
 pub(super) fn read(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<Vec<ServiceHost>> {
-    let entries = slot.list("a host name, or a mapping with `name` and `weight`", MAX_HOSTS, sink)?;
+    let entries = slot.list("a host name, or a mapping with `name` and `weight`", sink)?;
     let mut lines: HashMap<String, usize> = HashMap::new();
     let mut read = Vec::new();
     for entry in &entries {
@@ -54,7 +53,7 @@ fn host(entry: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<(String, Opt
     let fields = Fields::open(entry, &schema::SERVICE_HOST, sink)?;
     let name = fields.get("name").and_then(|slot| member(slot, hosts, sink));
     let weight = optional(fields.get("weight"), None, |slot| {
-        slot.number(0..=u32::from(MAX_WEIGHT), sink).map(|weight| u8::try_from(weight).ok())
+        slot.number(sink).map(|weight| u8::try_from(weight).ok())
     });
     Some((name?, weight?))
 }

@@ -2,12 +2,10 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::fields::Fields;
 use crate::keywords::{Affinity, AllFailed, Keyword, Mode, Portless, Protocol, Track};
-use crate::limits::{MAX_SERVICES, MAX_VIPS};
 use crate::model::{PortRange, Service};
 use crate::nearest::find_within_distance;
 use crate::problem::Sink;
@@ -20,9 +18,6 @@ use crate::tree::Value;
 
 /// Name of the service that handles all packets that match no other service.
 const DEFAULT: &str = "default";
-
-/// The valid range for `preempt_delay`.
-const PREEMPT_DELAY: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3600);
 
 /// The parts of the config that services refer to.
 pub(super) struct Context<'a> {
@@ -73,7 +68,7 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> S
     if matches!(&slot.node.value, Value::List(items) if items.is_empty()) {
         return Services::none();
     }
-    let entries = slot.list("a mapping with `name` and `ports`", MAX_SERVICES, sink).unwrap_or_default();
+    let entries = slot.list("a mapping with `name` and `ports`", sink).unwrap_or_default();
     let mut names: HashMap<String, usize> = HashMap::new();
     let mut taken = Taken::default();
     let mut read = Services::default();
@@ -205,13 +200,13 @@ fn preempt_delay(slot: &Slot<'_>, preempt: Option<bool>, sink: &mut Sink) -> Opt
         slot.conflict(sink, "has no effect without `preempt: true`")
             .hint("add `preempt: true`, or remove `preempt_delay`");
     }
-    slot.duration(PREEMPT_DELAY, sink)
+    slot.duration(sink)
 }
 
 /// Reads the VIPs of a service, in the order of the top-level `vips`. A list of all VIPs is normalised to an empty
 /// list.
 fn vips(slot: &Slot<'_>, shared: &[Located<IpAddr>], sink: &mut Sink) -> Option<Vec<IpAddr>> {
-    let entries = slot.list("one of the cluster's VIPs, without a prefix length", MAX_VIPS, sink)?;
+    let entries = slot.list("one of the cluster's VIPs, without a prefix length", sink)?;
     let mut lines: HashMap<IpAddr, usize> = HashMap::new();
     for entry in &entries {
         let Some(vip) = entry.address(sink) else { continue };
@@ -269,8 +264,7 @@ fn transport(fields: &Fields<'_>, sink: &mut Sink) -> (Vec<Located<PortRange>>, 
 
 fn protocols(slot: &Slot<'_>, sink: &mut Sink) -> Protocols {
     let (mut protocols, mut portless) = (Vec::<Protocol>::new(), Vec::<Located<Portless>>::new());
-    let most = Protocol::ALL.len() + Portless::ALL.len();
-    let entries = slot.list("`tcp`, `udp`, `ah`, `esp`, `gre` or `l2tp`", most, sink).unwrap_or_default();
+    let entries = slot.list("`tcp`, `udp`, `ah`, `esp`, `gre` or `l2tp`", sink).unwrap_or_default();
     for entry in &entries {
         if let Value::Scalar { text, .. } = &entry.node.value
             && let Some(why) = unsupported(&text.to_ascii_lowercase())

@@ -10,16 +10,11 @@ use crate::read::optional;
 use crate::schema;
 use crate::slot::Slot;
 
-const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
-const HEARTBEAT_MAX: Duration = Duration::from_secs(10);
-const LEASE_MAX: Duration = Duration::from_secs(60);
 /// Minimum lease duration, in heartbeats. It must take four consecutive lost heartbeats, not just one, for a live host
 /// to appear down.
 const LEASE_HEARTBEATS: u32 = 5;
 /// Default lease duration, in heartbeats.
 const DEFAULT_LEASE_HEARTBEATS: u32 = 8;
-const DRAIN_MAX: Duration = Duration::from_secs(24 * 3600);
-const RESET_AFTER_MAX: Duration = Duration::from_secs(600);
 
 /// Reads `timing`; every value has a default.
 pub(super) fn read(slot: Option<&Slot<'_>>, sink: &mut Sink) -> Option<Timing> {
@@ -27,19 +22,13 @@ pub(super) fn read(slot: Option<&Slot<'_>>, sink: &mut Sink) -> Option<Timing> {
     let Some(slot) = slot else { return Some(default) };
     let timing = Fields::open(slot, &schema::TIMING, sink)?;
     let (heartbeat, lease) = (timing.get("heartbeat"), timing.get("lease"));
-    let heartbeat_value =
-        optional(heartbeat, None, |slot| slot.duration(HEARTBEAT_MIN..=HEARTBEAT_MAX, sink).map(Some));
+    let heartbeat_value = optional(heartbeat, None, |slot| slot.duration(sink).map(Some));
     // The lower bound depends on the heartbeat, so it is checked below with its own explanation.
-    let lease_value = optional(lease, None, |slot| slot.duration(Duration::ZERO..=LEASE_MAX, sink).map(Some));
-    let drain_timeout = optional(timing.get("drain_timeout"), default.drain_timeout, |slot| {
-        slot.duration(Duration::ZERO..=DRAIN_MAX, sink)
-    });
-    let reset_after = optional(timing.get("reset_after"), default.reset_after, |slot| {
-        slot.duration(Duration::ZERO..=RESET_AFTER_MAX, sink)
-    });
-    let stop_timeout = optional(timing.get("stop_timeout"), None, |slot| {
-        slot.duration(Duration::ZERO..=DRAIN_MAX, sink).map(Some)
-    });
+    let lease_value = optional(lease, None, |slot| slot.duration(sink).map(Some));
+    let drain_timeout =
+        optional(timing.get("drain_timeout"), default.drain_timeout, |slot| slot.duration(sink));
+    let reset_after = optional(timing.get("reset_after"), default.reset_after, |slot| slot.duration(sink));
+    let stop_timeout = optional(timing.get("stop_timeout"), None, |slot| slot.duration(sink).map(Some));
     let (heartbeat_value, lease_value) = fitting(heartbeat_value?, lease_value?, &default);
     let least = heartbeat_value * LEASE_HEARTBEATS;
     if let Some(lease) = lease.filter(|_| lease_value < least) {
@@ -65,12 +54,13 @@ pub(super) fn read(slot: Option<&Slot<'_>>, sink: &mut Sink) -> Option<Timing> {
 fn fitting(heartbeat: Option<Duration>, lease: Option<Duration>, default: &Timing) -> (Duration, Duration) {
     let fits = |heartbeat: Duration, lease: Duration| heartbeat * LEASE_HEARTBEATS <= lease;
     match (heartbeat, lease) {
-        (Some(heartbeat), None) if !fits(heartbeat, default.lease) => {
-            (heartbeat, (heartbeat * DEFAULT_LEASE_HEARTBEATS).min(LEASE_MAX))
-        }
+        (Some(heartbeat), None) if !fits(heartbeat, default.lease) => (
+            heartbeat,
+            (heartbeat * DEFAULT_LEASE_HEARTBEATS).min(Duration::from_millis(schema::MAX_LEASE_MS)),
+        ),
         (None, Some(lease)) if !fits(default.heartbeat, lease) => {
             let whole = Duration::from_millis((lease / DEFAULT_LEASE_HEARTBEATS).as_millis() as u64);
-            (whole.max(HEARTBEAT_MIN), lease)
+            (whole.max(Duration::from_millis(schema::MIN_HEARTBEAT_MS)), lease)
         }
         _ => (heartbeat.unwrap_or(default.heartbeat), lease.unwrap_or(default.lease)),
     }

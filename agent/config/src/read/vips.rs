@@ -4,18 +4,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use crate::address::{bits, unreachable_reason};
-use crate::limits::MAX_VIPS;
 use crate::problem::Sink;
 use crate::read::backends::prefix_length;
 use crate::slot::{Located, Slot};
 
 /// Reads the VIPs and their prefix lengths. Invalid entries are left out; the others keep their order.
 pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> (Vec<Located<IpAddr>>, BTreeMap<IpAddr, u8>) {
-    let entries = slot.list(
-        "an IP address such as `192.0.2.53`, `192.0.2.53/24` or `\"2001:db8::53\"`",
-        MAX_VIPS,
-        sink,
-    );
+    let entries =
+        slot.list("an IP address such as `192.0.2.53`, `192.0.2.53/24` or `\"2001:db8::53\"`", sink);
     let mut first_lines: HashMap<IpAddr, usize> = HashMap::new();
     let (mut vips, mut prefixes) = (Vec::new(), BTreeMap::new());
     for entry in entries.unwrap_or_default() {

@@ -80,8 +80,6 @@ pub(crate) const TYPE_SPECIFIC_KEYS: [(&str, &[Type]); 20] = {
 
 /// Maximum length in bytes of an expected body, header or DNS answer.
 const TEXT_MAX: usize = 1024;
-/// Maximum number of entries in a `status` list.
-const STATUSES_MAX: usize = 16;
 /// Maximum length of a user name in bytes, as enforced by `useradd`.
 const USER_MAX: usize = 32;
 
@@ -208,7 +206,7 @@ fn statuses(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<RangeInclusive<u16>>
     if !matches!(slot.node.value, Value::List(_)) {
         return status(slot, sink).map(|status| vec![status]);
     }
-    let entries = slot.list("a status from 100 to 599, or a range such as `200-299`", STATUSES_MAX, sink)?;
+    let entries = slot.list("a status from {min} to {max}, or a range such as `200-299`", sink)?;
     let read: Vec<_> = entries.iter().filter_map(|entry| status(entry, sink)).collect();
     (read.len() == entries.len()).then_some(read)
 }
@@ -227,7 +225,7 @@ fn status(slot: &Slot<'_>, sink: &mut Sink) -> Option<RangeInclusive<u16>> {
         slot.report_invalid_text(sink, text);
         return None;
     }
-    let status = slot.number(100..=599, sink).and_then(|status| u16::try_from(status).ok())?;
+    let status = slot.number(sink).and_then(|status| u16::try_from(status).ok())?;
     Some(status..=status)
 }
 
@@ -400,7 +398,7 @@ mod tests {
     #[test]
     fn schema_lists_every_check_type_and_key() {
         let key = |name: &str| schema::CHECK.keys.iter().find(|key| key.name == name).unwrap();
-        let told: Vec<&str> = key("type").expected.split('`').skip(1).step_by(2).collect();
+        let told: Vec<&str> = key("type").description.split('`').skip(1).step_by(2).collect();
         let words: Vec<&str> = Type::ALL.iter().map(|kind| kind.as_str()).collect();
         assert_eq!(told, words);
         for (name, owners) in TYPE_SPECIFIC_KEYS {

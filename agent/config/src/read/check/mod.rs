@@ -25,11 +25,6 @@ pub(super) enum CheckOwner {
     Servers,
 }
 
-const INTERVAL_MIN: Duration = Duration::from_millis(100);
-const INTERVAL_MAX: Duration = Duration::from_secs(3600);
-const TIMEOUT_MIN: Duration = Duration::from_millis(10);
-const COUNT_MAX: u32 = 100;
-const MAX_CHECKS: usize = 16;
 const DEFAULT: Check = Check::new(CheckKind::Tcp);
 
 /// Reads a service's `check`, which is one check or a list of them.
@@ -37,7 +32,7 @@ pub(super) fn read_all(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> O
     if !matches!(slot.node.value, Value::List(_)) {
         return read(slot, whose, sink).map(|check| vec![check]);
     }
-    let entries = slot.list("a mapping with at least `type`", MAX_CHECKS, sink)?;
+    let entries = slot.list("a mapping with at least `type`", sink)?;
     let checks: Vec<Check> = entries.iter().filter_map(|entry| read(entry, whose, sink)).collect();
     (checks.len() == entries.len()).then_some(checks)
 }
@@ -69,7 +64,7 @@ pub(super) fn read(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Optio
             slot.conflict(sink, "has no effect without `active_only: true`")
                 .hint("add `active_only: true`, or remove `start_period`");
         }
-        slot.duration(Duration::ZERO..=INTERVAL_MAX, sink)
+        slot.duration(sink)
     });
     let kind = kind::read(&check, kind, sink);
     Some(Check {
@@ -88,12 +83,10 @@ pub(super) fn read(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Optio
 
 /// Reads the interval and the timeout, which must not exceed the interval.
 fn times(check: &Fields<'_>, sink: &mut Sink) -> (Option<Duration>, Option<Duration>) {
-    let interval = optional(check.get("interval"), DEFAULT.interval, |slot| {
-        slot.duration(INTERVAL_MIN..=INTERVAL_MAX, sink)
-    });
+    let interval = optional(check.get("interval"), DEFAULT.interval, |slot| slot.duration(sink));
     let timeout =
         optional(check.get("timeout"), DEFAULT.timeout.min(interval.unwrap_or(DEFAULT.timeout)), |slot| {
-            slot.duration(TIMEOUT_MIN..=INTERVAL_MAX, sink)
+            slot.duration(sink)
         });
     if let (Some(slot), Some(timeout), Some(interval)) = (check.get("timeout"), timeout, interval)
         && timeout > interval
@@ -142,7 +135,5 @@ fn active_only(slot: &Slot<'_>, whose: CheckOwner, role: Option<bool>, sink: &mu
 }
 
 fn count(slot: Option<&Slot<'_>>, default: u8, sink: &mut Sink) -> Option<u8> {
-    optional(slot, default, |slot| {
-        slot.number(1..=COUNT_MAX, sink).and_then(|count| u8::try_from(count).ok())
-    })
+    optional(slot, default, |slot| slot.number(sink).and_then(|count| u8::try_from(count).ok()))
 }
