@@ -1,6 +1,7 @@
 //! `onemac init` and `onemac join`: write the config file and the secret of a new cluster, and check the host.
 
 mod network;
+mod platform;
 mod settings;
 mod token;
 
@@ -10,9 +11,10 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use onemac_config::{ClusterConfig, GOSSIP_PORT};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use onemac_config::{ClusterConfig, GOSSIP_PORT, Keyword, Link};
 
-use self::settings::{Member, Peer, Preset, Settings};
+use self::settings::{Member, Peer, Preset, Settings, Vip};
 use super::doctor;
 use crate::config::instance::names;
 use crate::config::secret::{Secret, Secrets};
@@ -20,26 +22,35 @@ use crate::config::setup;
 use crate::storage::durable;
 use crate::util::container;
 use crate::util::error::Result;
+use crate::util::names::wrap_words;
 
 /// Limits how much `join` reads from standard input. A token for the largest cluster is shorter.
 const MAX_TOKEN_BYTES: u64 = 1 << 16;
+/// Width to which paragraphs are wrapped.
+const WIDTH: usize = 100;
 
 /// Describes the new cluster.
 #[derive(Args, Debug)]
 pub struct InitArgs {
-    /// The virtual IP: an unused address in the hosts' subnet. Repeat the option for more VIPs.
+    /// The virtual IP: an unused address in the hosts' subnet, with or without a prefix length. Repeat the option for
+    /// more VIPs.
     #[arg(long, value_name = "ADDRESS", required = true)]
-    vip: Vec<IpAddr>,
+    vip: Vec<Vip>,
     /// Another host, as [NAME=]ADDRESS[%INTERFACE]. Repeat the option for more hosts.
     ///
     /// The interface is needed only if its name is not the same as on this host.
     #[arg(long, value_name = "HOST", required = true)]
     peer: Vec<Peer>,
-    /// A service to check on each host: `web` (HTTP on port 80), `dns`, or a TCP port. Repeat the option for more.
+    /// A service to check on each host: `web`, `dns`, or a TCP port. Repeat the option for more.
     ///
-    /// Without this option, the hosts share all ports and nothing is checked.
+    /// `web` covers ports 80 and 443, and checks HTTP on port 80. Without this option, the hosts share all ports and nothing is checked.
     #[arg(long, value_name = "SERVICE")]
     service: Vec<Preset>,
+    /// How the VIP's traffic reaches the hosts; `relay` is for networks that do not flood.
+    ///
+    /// The default is `relay` on VMware, Hyper-V, OpenStack and public clouds, and `unicast` elsewhere.
+    #[arg(long, value_name = "MODE", value_parser = link_parser())]
+    link: Option<Link>,
     /// The cluster's name.
     #[arg(long, value_name = "NAME", default_value = "main")]
     cluster: String,
@@ -54,17 +65,28 @@ pub struct InitArgs {
     gossip_port: u16,
 }
 
+fn link_parser() -> impl TypedValueParser<Value = Link> {
+    PossibleValuesParser::new(Link::ALL.iter().map(|link| link.as_str())).try_map(|word| {
+        Link::ALL.iter().copied().find(|link| link.as_str() == word).ok_or("unknown link mode")
+    })
+}
+
 /// Sets up the first host of a cluster, and prints the command that sets up the others.
 pub fn init(args: InitArgs, file: &Path) -> Result<()> {
-    let InitArgs { vip: vips, peer: peers, service: services, cluster, host, interface, gossip_port } = args;
+    let InitArgs { vip: vips, peer: peers, service, link, cluster, host, interface, gossip_port } = args;
     let addresses: Vec<IpAddr> = peers.iter().map(|peer| peer.address).collect();
-    let (interface, address) = network::detect(&network::local(), &vips, &addresses, interface)?;
+    let vip_addresses: Vec<IpAddr> = vips.iter().map(|vip| vip.address).collect();
+    let (interface, address) = network::detect(&network::local(), &vip_addresses, &addresses, interface)?;
+    let sys = Path::new("/sys");
+    let platform = platform::detect(sys, &interface).filter(|_| platform::is_in_sysfs(sys, &interface));
+    let (link, link_reason) = platform::choose(link, platform);
     let me = Peer { name: host.or_else(hostname), address, interface: None };
     let hosts = [me].into_iter().chain(peers).map(|peer| peer.into_member(&interface)).collect();
-    let settings = Settings { cluster, vips, gossip_port, hosts, services };
+    let (services, link) = (Preset::without_overlap(&service), Some(link.to_string()));
+    let settings = Settings { cluster, vips, gossip_port, hosts, services, link };
     let secret = Secret::random()?;
     let token = token::encode(&settings, &secret)?;
-    let checked = write_and_check(&settings, secret, &settings.hosts[0], file)?;
+    let checked = write_and_check(&settings, secret, &settings.hosts[0], file, Some(&link_reason))?;
 
     let others: Vec<&str> = settings.hosts[1..].iter().map(|host| host.name.as_str()).collect();
     let instance = names().suffix.replacen('-', " --instance ", 1);
@@ -82,7 +104,7 @@ pub fn join(token: Option<String>, file: &Path) -> Result<()> {
     let token = token.map_or_else(read_token, Ok)?;
     let (settings, secret) = token::decode(&token)?;
     let me = network::find_member(&network::local(), &settings.hosts)?;
-    write_and_check(&settings, secret, me, file)?
+    write_and_check(&settings, secret, me, file, None)?
 }
 
 fn read_token() -> Result<String> {
@@ -112,7 +134,13 @@ fn start_command() -> String {
 }
 
 /// Writes both files and runs the doctor. The inner result is the doctor's verdict.
-fn write_and_check(settings: &Settings, secret: Secret, me: &Member, file: &Path) -> Result<Result<()>> {
+fn write_and_check(
+    settings: &Settings,
+    secret: Secret,
+    me: &Member,
+    file: &Path,
+    link_reason: Option<&str>,
+) -> Result<Result<()>> {
     let text = settings.to_yaml(&format!("secret{}.key", names().suffix));
     let config = onemac_config::parse("generated config", &text)
         .map_err(|why| usage!("these options do not make a valid config, so nothing was written:\n{why}"))?;
@@ -130,6 +158,9 @@ fn write_and_check(settings: &Settings, secret: Secret, me: &Member, file: &Path
         "This host is {}, with the address {} and the interface {}.\n",
         me.name, me.address, me.interface
     );
+    if let Some(reason) = link_reason {
+        println!("{}\n", wrap_words(reason.split(' '), WIDTH, 0).join("\n"));
+    }
 
     let checked = doctor::summarise(file, &me.name);
     let first = match checked {

@@ -170,8 +170,8 @@ mod tests {
             ("eth0=192.0.2.11/24", "192.0.2.80", "both --vip and --peer"),
             ("eth0=192.0.2.11/24", "2001:db8::12", "correct --peer"),
         ] {
-            let said = detected(addresses, peer, None);
-            assert!(said.contains(advice), "{said}");
+            let error = detected(addresses, peer, None);
+            assert!(error.contains(advice), "{error}");
         }
     }
 

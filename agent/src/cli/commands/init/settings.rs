@@ -1,8 +1,10 @@
 //! The choices that define a new cluster, and the commented config file that they produce.
 
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 /// Everything that each host needs in order to write the same config file. The join token carries it, so a change to
@@ -10,10 +12,19 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     pub cluster: String,
-    pub vips: Vec<IpAddr>,
+    pub vips: Vec<Vip>,
     pub gossip_port: u16,
     pub hosts: Vec<Member>,
     pub services: Vec<Preset>,
+    /// The link mode. It is `None` in a token of release 0.3.0, whose config files do not mention it.
+    pub link: Option<String>,
+}
+
+/// The value of `--vip`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Vip {
+    pub address: IpAddr,
+    pub prefix_length: Option<u8>,
 }
 
 /// A host of the new cluster.
@@ -35,15 +46,25 @@ pub struct Peer {
 /// The value of `--service`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Preset {
-    Web,
+    /// A web server on port 80 only.
+    Http,
     Dns,
     Tcp(u16),
+    /// A web server on ports 80 and 443.
+    Web,
 }
 
 impl Settings {
     /// Returns the config file. It may be invalid, since names are not checked here.
     pub fn to_yaml(&self, secret_file: &str) -> String {
         let vips: Vec<String> = self.vips.iter().map(|vip| scalar(&vip.to_string())).collect();
+        let link = self.link.as_deref().map_or(String::new(), |link| {
+            format!(
+                "# `unicast` needs a switch that floods the VIPs' traffic to every host. `relay` works without that.\n\
+                 link: {}\n\n",
+                scalar(link)
+            )
+        });
         let mut text = format!(
             "# Every host has the same copy of this file. After editing it, run `onemac apply` to send it to the others.\n\
              # `man onemac.yaml` describes all keys.\n\n\
@@ -51,7 +72,7 @@ impl Settings {
              # Relative to this file. Anyone who knows the secret can join the cluster.\n\
              secret_file: {secret_file}\n\n\
              # The virtual IPs. The agent configures them, so do not assign them to an interface yourself.\n\
-             vips: [{}]\n\n\
+             vips: [{}]\n\n{link}\
              # A machine finds its entry by its hostname, or else by its address. `gossip` is where the other hosts send\n\
              # their heartbeats (UDP), and `interface` is where client traffic arrives.\n\
              hosts:\n",
@@ -95,14 +116,55 @@ impl FromStr for Peer {
         let (address, interface) =
             rest.split_once('%').map_or((rest, None), |(ip, name)| (ip, Some(name.into())));
         let expected = "expected an IP address without a port, as in 192.0.2.12, web2=192.0.2.12 or web2=192.0.2.12%eth1";
-        Ok(Peer { name, address: address.parse().map_err(|_| expected)?, interface })
+        // Accept the address as `ip address` prints it. A peer's prefix length is not needed.
+        Ok(Peer { name, address: address.parse::<Vip>().map_err(|_| expected)?.address, interface })
+    }
+}
+
+impl FromStr for Vip {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match (text.parse(), text.parse::<IpNet>()) {
+            (Ok(address), _) => Ok(Vip { address, prefix_length: None }),
+            (_, Ok(net)) => Ok(Vip { address: net.addr(), prefix_length: Some(net.prefix_len()) }),
+            _ => Err("expected an IP address such as 192.0.2.80, 192.0.2.80/24 or 2001:db8::80"),
+        }
+    }
+}
+
+impl fmt::Display for Vip {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.address)?;
+        self.prefix_length.map_or(Ok(()), |length| write!(f, "/{length}"))
     }
 }
 
 impl Preset {
+    /// Returns services that share no port. Port 443 keeps a check of its own if it is listed next to `web`.
+    pub fn without_overlap(requested: &[Preset]) -> Vec<Preset> {
+        let mut services = Vec::new();
+        for &service in requested {
+            let service = match service {
+                Preset::Web if requested.contains(&Preset::Tcp(443)) => Preset::Http,
+                Preset::Tcp(80) if requested.contains(&Preset::Web) => continue,
+                Preset::Tcp(53) if requested.contains(&Preset::Dns) => continue,
+                service => service,
+            };
+            if !services.contains(&service) {
+                services.push(service);
+            }
+        }
+        services
+    }
+
     fn to_yaml(self) -> String {
         match self {
-            Preset::Web => "  - name: web\n    ports: [80]\n    check: { type: http }\n".into(),
+            Preset::Web => "  - name: web\n    ports: [80, 443]\n    \
+                 # The check requests / on port 80. If it fails, the clients of both ports move.\n    \
+                 check: { type: http }\n"
+                .into(),
+            Preset::Http => "  - name: web\n    ports: [80]\n    check: { type: http }\n".into(),
             Preset::Dns => "  - name: dns\n    ports: [53]\n    protocols: [udp, tcp]\n    \
                  # A better check asks for a name that your server knows: { type: dns, query: example.org }\n    \
                  check: { type: tcp }\n"
@@ -140,10 +202,11 @@ pub fn example() -> Settings {
     let hosts = ["web1=192.0.2.11", "192.0.2.12", "web3=192.0.2.13%ens18"];
     Settings {
         cluster: "main".into(),
-        vips: ["192.0.2.80", "2001:db8::80"].map(|vip| vip.parse().unwrap()).into(),
+        vips: ["192.0.2.80/24", "2001:db8::80"].map(|vip| vip.parse().unwrap()).into(),
         gossip_port: onemac_config::GOSSIP_PORT,
         hosts: hosts.map(|host| host.parse::<Peer>().unwrap().into_member("eth0")).into(),
         services: ["web", "dns", "5432"].map(|service| service.parse().unwrap()).into(),
+        link: Some("relay".into()),
     }
 }
 
@@ -168,10 +231,26 @@ mod tests {
                 "web3 192.0.2.13:7953 ens18"
             ]
         );
-        assert_eq!(config.vips, example().vips);
+        assert_eq!(config.vips, example().vips.iter().map(|vip| vip.address).collect::<Vec<_>>());
+        assert!(config.to_yaml().contains("192.0.2.80/24"));
+        assert_eq!(config.link, onemac_config::Link::Relay);
         assert!(["web", "dns", "tcp-5432"].iter().all(|name| config.service(name).is_some()));
         assert!(config.ineffective_keys().is_empty());
         assert!(parse(&Settings { services: Vec::new(), ..example() }).unwrap().service("web").is_none());
+    }
+
+    #[test]
+    fn web_covers_https_and_combines_with_its_own_ports() {
+        use onemac_decisions::core_config::service_at;
+        for (options, of_https) in
+            [("web", "web"), ("80 web web", "web"), ("web 443", "tcp-443"), ("dns 53 web", "web")]
+        {
+            let requested: Vec<Preset> = options.split(' ').map(|word| word.parse().unwrap()).collect();
+            let config =
+                parse(&Settings { services: Preset::without_overlap(&requested), ..example() }).unwrap();
+            let service = |port| service_at(&config, config.vips[0], onemac_config::Protocol::Tcp, port);
+            assert_eq!([service(80), service(443)], ["web", of_https], "{options}");
+        }
     }
 
     #[test]
@@ -192,6 +271,7 @@ mod tests {
     #[test]
     fn rejects_malformed_options() {
         assert!(["web2", "192.0.2.12:7953", "web2=", ""].iter().all(|text| text.parse::<Peer>().is_err()));
+        assert!(["192.0.2.80/33", "192.0.2.80/", "web", ""].iter().all(|text| text.parse::<Vip>().is_err()));
         assert!(["0", "65536", "http", ""].iter().all(|text| text.parse::<Preset>().is_err()));
     }
 }

@@ -1,14 +1,19 @@
 //! The join token: a new cluster's settings and secret as one word that can be pasted into a shell.
 
+use std::net::IpAddr;
+
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use serde::de::DeserializeOwned;
 
-use super::settings::Settings;
+use super::settings::{Member, Preset, Settings, Vip};
 use crate::config::secret::Secret;
 use crate::util::error::{Failure, Result};
 
 /// Identifies the token's format.
-const PREFIX: &str = "onemac1_";
+const PREFIX: &str = "onemac2_";
+/// The format of release 0.3.0, which has no prefix lengths and no link mode.
+const FIRST_PREFIX: &str = "onemac1_";
 /// The checksum detects copying mistakes, which would otherwise give the host a different secret.
 const CHECKSUM_BYTES: usize = 4;
 
@@ -19,22 +24,37 @@ pub fn encode(settings: &Settings, secret: &Secret) -> Result<String> {
 }
 
 pub fn decode(token: &str) -> Result<(Settings, Secret)> {
-    let Some(encoded) = token.trim().strip_prefix(PREFIX) else {
+    let token = token.trim();
+    let decoded = if let Some(encoded) = token.strip_prefix(PREFIX) {
+        unpack(encoded)
+    } else if let Some(encoded) = token.strip_prefix(FIRST_PREFIX) {
+        unpack(encoded).map(|(settings, secret)| (upgrade(settings), secret))
+    } else {
         return Err(usage!(
             "a join token starts with `{PREFIX}`; copy the command that `onemac init` printed, and use the same \
              release on both hosts"
         ));
     };
-    let decoded = BASE64_URL_SAFE_NO_PAD.decode(encoded).ok().and_then(|bytes| {
-        let (body, sum) = bytes.split_last_chunk()?;
-        postcard::from_bytes(body).ok().filter(|_| *sum == checksum(body))
-    });
     decoded.map(|(settings, secret)| (settings, Secret::from_bytes(secret))).ok_or_else(|| {
         usage!(
             "the join token is incomplete or damaged; copy it again, or copy the config file and the secret from the \
              first host with `scp -p`"
         )
     })
+}
+
+fn unpack<T: DeserializeOwned>(encoded: &str) -> Option<(T, [u8; 32])> {
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(encoded).ok()?;
+    let (body, sum) = bytes.split_last_chunk()?;
+    postcard::from_bytes(body).ok().filter(|_| *sum == checksum(body))
+}
+
+/// Converts the settings of a token with [`FIRST_PREFIX`].
+fn upgrade(
+    (cluster, vips, gossip_port, hosts, services): (String, Vec<IpAddr>, u16, Vec<Member>, Vec<Preset>),
+) -> Settings {
+    let vips = vips.into_iter().map(|address| Vip { address, prefix_length: None }).collect();
+    Settings { cluster, vips, gossip_port, hosts, services, link: None }
 }
 
 fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
@@ -52,6 +72,17 @@ mod tests {
         let secret = Secret::from_bytes([7; 32]);
         let token = encode(&example(), &secret).unwrap();
         assert!(decode(&format!(" {token}\n")).unwrap() == (example(), secret));
+    }
+
+    /// The joining host must write the same file as the first host, whichever release that runs.
+    #[test]
+    fn token_of_release_0_3_keeps_its_meaning() {
+        let (settings, _) = decode("@OLD@").unwrap();
+        let text = settings.to_yaml("secret.key");
+        assert!(
+            text.contains("vips: [192.0.2.80]\n\n# A machine") && text.contains("ports: [80]\n"),
+            "{text}"
+        );
     }
 
     #[test]
