@@ -1,7 +1,7 @@
 //! Operator overrides for this host: its weight and its drained services.
 //!
 //! They persist until the machine reboots, so that a host that was taken out of service for maintenance stays out when
-//! its agent restarts.
+//! its agent restarts. A [`PersistentDrain`] also outlasts a reboot.
 
 use std::collections::BTreeSet;
 
@@ -48,6 +48,63 @@ impl OperatorOverrides {
         let there =
             self.drained.into_iter().filter(|service| check_service(configs.active(), service).is_ok());
         weight.into_iter().chain(there.map(|service| Input::Drain { service: Some(service) })).collect()
+    }
+}
+
+/// The drains that the operator has asked to outlast a reboot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PersistentDrain {
+    /// Names of the cluster and host, so that a copy of the file does not drain another host.
+    of: (String, String),
+    /// Whether all services are drained, including those that a later configuration adds.
+    all: bool,
+    services: BTreeSet<String>,
+}
+
+impl PersistentDrain {
+    /// Returns whether no drain outlasts a reboot.
+    pub fn is_empty(&self) -> bool {
+        !self.all && self.services.is_empty()
+    }
+
+    /// Returns whether the service stays drained after a reboot.
+    pub fn covers(&self, service: &str) -> bool {
+        self.all || self.services.contains(service)
+    }
+
+    /// Adds one service, or all if `service` is `None`.
+    pub(crate) fn add(&mut self, configs: &Configs, service: Option<&str>) {
+        self.remove_foreign(configs);
+        self.of = cluster_and_host(configs);
+        self.all |= service.is_none();
+        self.services.extend(service.map(String::from));
+    }
+
+    /// Removes one service, or all if `service` is `None`.
+    pub(crate) fn remove(&mut self, configs: &Configs, service: Option<&str>) {
+        let kept = services(configs.active()).into_iter();
+        self.services =
+            kept.filter(|name| self.covers(name) && service.is_some_and(|it| it != name)).collect();
+        self.all = false;
+        if self.is_empty() {
+            *self = Self::default();
+        }
+    }
+
+    /// Forgets a drain that was stored by another host or cluster.
+    pub(crate) fn remove_foreign(&mut self, configs: &Configs) {
+        if self.of != cluster_and_host(configs) {
+            *self = Self::default();
+        }
+    }
+
+    /// Converts the drain into inputs for the core.
+    pub(crate) fn inputs(&self, configs: &Configs) -> Vec<Input> {
+        if self.all {
+            return vec![Input::Drain { service: None }];
+        }
+        let drained = services(configs.active()).into_iter().filter(|service| self.covers(service));
+        drained.map(|service| Input::Drain { service: Some(service) }).collect()
     }
 }
 

@@ -24,8 +24,12 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
                 "Share all ports of a VIP with one other host",
             ),
             (
-                "onemac init --vip 192.0.2.80 --peer web2=192.0.2.12%ens18 --service web --service 443",
+                "onemac init --vip 192.0.2.80 --peer web2=192.0.2.12%ens18 --service web --service 25",
                 "Check two services, with a peer whose interface has another name",
+            ),
+            (
+                "onemac init --vip 192.0.2.80/24 --peer 192.0.2.12 --service web --link relay",
+                "Set up a web cluster on a network that does not flood",
             ),
         ],
     ),
@@ -53,7 +57,8 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
     (
         "status",
         &[
-            ("onemac status", "Show the hosts and any warnings"),
+            ("onemac status", "Show which host serves what, and any warnings"),
+            ("onemac status --verbose", "Add the details of the membership and the kernel"),
             ("onemac status --check --service dns", "Exit with 0 if this host is serving dns"),
         ],
     ),
@@ -76,6 +81,7 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
         "drain",
         &[
             ("onemac drain --wait", "Drain this host and wait for its connections to close"),
+            ("onemac drain --persist --wait", "Drain this host for maintenance that includes a reboot"),
             ("onemac drain --host ns2 --service dns", "Drain only the dns service on ns2"),
         ],
     ),

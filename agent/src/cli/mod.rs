@@ -79,9 +79,9 @@ pub enum Command {
     /// The agent logs to standard error (set ONEMAC_LOG=debug for more detail) and notifies systemd when it is ready.
     /// SIGHUP reloads the configuration.
     ///
-    /// On SIGTERM the agent shuts down gracefully: it hands its slices to the other hosts, waits for its connections to
-    /// close (at most for the drain timeout), and removes its rules and interfaces. A second SIGTERM stops it
-    /// immediately.
+    /// On SIGTERM the agent shuts down gracefully: it hands its clients to the other hosts, waits for its connections to
+    /// close (at most for `timing.stop_timeout`, 30 seconds by default), and removes its rules and interfaces. A second
+    /// SIGTERM ends the wait.
     ///
     /// If the agent is killed, the kernel keeps accepting traffic until the lease expires. An agent that starts before
     /// then continues without interruption; a later one rejoins the cluster. `onemac clean` removes anything left
@@ -175,8 +175,11 @@ pub enum Command {
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Show the state of the cluster, with any warnings and how to fix them.
+    /// Show whether clients are served, which host serves what, and what to do about any problem.
     Status {
+        /// Also show slice counts, heartbeats, the lease, the membership view and conntrack usage, and shorten no list.
+        #[arg(long, short, conflicts_with_all = ["json", "check"])]
+        verbose: bool,
         /// Print JSON.
         #[arg(long)]
         json: bool,
@@ -184,7 +187,7 @@ pub enum Command {
         ///
         /// Intended for monitoring, or as the health check of a BGP daemon that announces the VIPs. Disagreements
         /// shorter than twice the failure detection time are ignored, so that one host's failure does not make the
-        /// others withdraw their routes.
+        /// others withdraw their routes. This option does not need root.
         #[arg(long, conflicts_with = "json")]
         check: bool,
         /// Require this service to be served; by default, any service is enough.
@@ -260,7 +263,8 @@ pub enum Command {
     },
     /// Drain a host: send new connections to the other hosts and keep its existing ones.
     ///
-    /// The host stays drained until `onemac resume` or a reboot, even if the agent restarts.
+    /// The host stays drained until `onemac resume` or a reboot, even if the agent restarts. With --persist, it also
+    /// stays drained after a reboot.
     Drain {
         /// The host; defaults to this one.
         #[arg(long, value_name = "NAME")]
@@ -268,6 +272,9 @@ pub enum Command {
         /// The service; defaults to all.
         #[arg(long, value_name = "NAME")]
         service: Option<String>,
+        /// Stay drained after a reboot, until `onemac resume`.
+        #[arg(long)]
+        persist: bool,
         /// Wait until the host has no connections left, showing progress.
         #[arg(long)]
         wait: bool,

@@ -8,7 +8,9 @@ use hyper::body::Bytes;
 use hyper::http::request::Builder;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use nix::errno::Errno;
 use nix::sys::signal::{SigHandler, Signal, signal};
+use nix::unistd::{AccessFlags, access};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
@@ -21,8 +23,8 @@ use crate::util::error::{Failure, Result};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends a GET request to the agent that uses this run directory.
-pub async fn get<T: DeserializeOwned>(run_dir: &Path, question: &str) -> Result<T> {
-    parse_response(run_dir, send(run_dir, Request::get(question), Bytes::new())).await
+pub async fn get<T: DeserializeOwned>(run_dir: &Path, path: &str) -> Result<T> {
+    parse_response(run_dir, send(run_dir, Request::get(path), Bytes::new())).await
 }
 
 /// Sends a command to the agent that uses this run directory.
@@ -32,6 +34,21 @@ pub async fn post<T: DeserializeOwned>(run_dir: &Path, what: &str, body: &impl S
     let request =
         Request::post(what).header("content-type", "application/json").header(DEADLINE_HEADER, gives_up);
     parse_response(run_dir, send(run_dir, request, body.into())).await
+}
+
+/// Returns whether the control socket is closed to this user.
+pub fn is_forbidden(run_dir: &Path) -> bool {
+    access(&socket_path(run_dir), AccessFlags::W_OK) == Err(Errno::EACCES)
+}
+
+/// Returns the error for a socket on which no agent accepts connections.
+pub(super) fn no_agent(socket: &Path, error: &std::io::Error) -> Failure {
+    Failure::NoAgent(format!(
+        "no agent is listening on {} ({error}); check `systemctl status {}`, or select another agent with --instance or \
+         --run-dir",
+        socket.display(),
+        crate::config::instance::names().unit
+    ))
 }
 
 /// Guard that ignores SIGPIPE, so that a write returns an error if the agent closes the connection (for example on
@@ -54,12 +71,12 @@ impl Drop for IgnoreSigpipeGuard {
     }
 }
 
-async fn parse_response<T: DeserializeOwned>(
+pub(super) async fn parse_response<T: DeserializeOwned>(
     run_dir: &Path,
-    answer: impl Future<Output = Result<Bytes>>,
+    response: impl Future<Output = Result<Bytes>>,
 ) -> Result<T> {
-    let asked = tokio::time::timeout(RESPONSE_TIMEOUT, answer).await;
-    let body = asked.map_err(|_| {
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, response).await;
+    let body = response.map_err(|_| {
         Failure::Unconfirmed(format!(
             "the agent in {} is not responding: it is suspended, hung or waiting for its disk (a hung agent's host stops \
              accepting VIP traffic when its lease expires)",
@@ -76,23 +93,20 @@ async fn send(run_dir: &Path, request: Builder, body: Bytes) -> Result<Bytes> {
     let path = socket_path(run_dir);
     let stream = UnixStream::connect(&path).await.map_err(|e| match e.kind() {
         std::io::ErrorKind::PermissionDenied => failed!(
-            "permission denied for the control socket {}: {e}; run this command as root",
+            "permission denied for the control socket {}: {e}; run this command as root (only `onemac status \
+             --check` works for other users)",
             path.display()
         ),
-        _ => Failure::NoAgent(format!(
-            "no agent is listening on {} ({e}); check `systemctl status {}`, or select another agent with --instance or --run-dir",
-            path.display(),
-            crate::config::instance::names().unit
-        )),
+        _ => no_agent(&path, &e),
     })?;
     let lost = |e: hyper::Error| Failure::Unconfirmed(format!("the connection to the agent was lost: {e}"));
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
     tokio::spawn(connection);
     let request = request.header("host", "localhost").body(Full::new(body));
-    let answer = sender.send_request(request.map_err(Failure::failed)?).await.map_err(lost)?;
-    let status = answer.status();
-    let body = answer.into_body().collect().await.map_err(lost)?.to_bytes();
+    let response = sender.send_request(request.map_err(Failure::failed)?).await.map_err(lost)?;
+    let status = response.status();
+    let body = response.into_body().collect().await.map_err(lost)?.to_bytes();
     match status {
         StatusCode::OK => Ok(body),
         StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST => {

@@ -4,8 +4,10 @@
 //! on them (see docs/reference/configuration.md and the CLI contract).
 
 mod fault;
+mod standing;
 
 pub use self::fault::{Problem, Subject, Warning};
+pub use self::standing::{CheckState, Exclusion};
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -54,11 +56,11 @@ impl Status {
         if self.receivers.is_some() { "link relay".into() } else { format!("MAC {}", self.mac) }
     }
 
-    /// Returns the fraction (0 to 1) of slices that a host accepts across all services. Services that are off are not
-    /// counted.
+    /// Returns a host's share of the clients from 0 to 1, averaged over the services that are meant to have clients.
     pub fn share(&self, host: &Host) -> f64 {
-        let services = self.services.iter().filter(|service| service.mode != "off").count().max(1) as u32;
-        f64::from(host.slices.values().sum::<u32>()) / f64::from((self.slices * services).max(1))
+        let services = crate::observe::overview::main_services(self);
+        let slices: Vec<u32> = services.map(|it| host.slices.get(&it.name).copied().unwrap_or(0)).collect();
+        f64::from(slices.iter().sum::<u32>()) / f64::from((self.slices * slices.len() as u32).max(1))
     }
 }
 
@@ -315,6 +317,12 @@ pub struct ServiceEligibility {
     pub healthy: bool,
     /// Why the host is not serving the service, or why it is serving despite being unhealthy.
     pub why: Option<String>,
+    /// The reason why the host gets no clients of the service, if there is one.
+    #[serde(default)]
+    pub excluded: Option<Exclusion>,
+    /// The result of the health checks. `None` if the response came from an older agent.
+    #[serde(default)]
+    pub check: Option<CheckState>,
     /// Number of the service's slices that have been handed over but may still have connections on the host. `None` if
     /// the response came from an older agent.
     pub moving: Option<u32>,
@@ -326,6 +334,13 @@ pub struct Service {
     pub name: String,
     /// Mode of the service: `shared`, `single` or `off`.
     pub mode: String,
+    /// The service's ports and protocols, such as `80/tcp` or `esp`. Empty for `default`.
+    pub ports: Vec<String>,
+    /// The service's VIPs, if it does not use all of them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub vips: Vec<IpAddr>,
+    /// Whether this is a `default` service that only takes what the other services leave, such as ping.
+    pub incidental: bool,
     /// With `mode: single`, this host's role: `active`, `standby`, `fault` or `stopped`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,
@@ -337,6 +352,8 @@ pub struct Service {
     pub unsettled: u32,
     /// Whether an operator has drained the service on this host.
     pub drained: bool,
+    /// Whether that drain outlasts a reboot.
+    pub persistent_drain: bool,
     /// Whether the service is healthy on this host. Always true if it has no health check.
     pub healthy: bool,
     /// Most recent health check error, if the service is unhealthy.
@@ -433,13 +450,13 @@ pub fn example() -> Status {
     let host = |name: &str| {
         serde_json::json!({
             "name": name, "state": "serving", "alive": true, "weight": 1, "heard_ms": 70, "slices": { "dns": 512 },
-            "services": { "dns": { "eligible": true, "healthy": true, "why": null } },
+            "services": { "dns": { "eligible": true, "healthy": true, "why": null, "check": "passing" } },
         })
     };
     let status = serde_json::json!({
         "cluster": "c", "host": "a", "state": "serving", "view": { "id": "1234", "agreed": true }, "lease_ms": 700,
         "hosts": [host("a"), host("b")],
-        "services": [{ "name": "dns", "mode": "shared", "owned": 512, "moving": 0, "healthy": true }],
+        "services": [{ "name": "dns", "mode": "shared", "ports": ["53/udp"], "owned": 512, "moving": 0, "healthy": true }],
         "problems": [], "incarnation": 1, "run": 1, "definition": "12", "staged": null, "moving": [], "slices": 1024,
         "mac": "02:bf:c0:00:02:35", "vips": ["192.0.2.53"],
     });

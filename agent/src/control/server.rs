@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use axum::extract::{Query, Request, State};
@@ -18,7 +18,7 @@ use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
-use super::DEADLINE_HEADER;
+use super::{DEADLINE_HEADER, create_run_dir, public, public_socket_path, socket_path};
 use crate::control::messages::{BackendRequest, CommandRequest, CommandResponse, Owner, Slices, Status};
 use crate::observe::events::Events;
 use crate::util::clock;
@@ -29,6 +29,8 @@ use crate::util::error::{Failure, Result};
 pub enum ControlRequest {
     Status(oneshot::Sender<Status>),
     Slices(oneshot::Sender<Slices>),
+    /// Returns the active configuration in its printed form.
+    Config(oneshot::Sender<String>),
     /// Looks up the host that owns a client. The client receives an error if the service does not exist.
     Owner(IpAddr, Option<u16>, Option<String>, oneshot::Sender<std::result::Result<Owner, String>>),
     Command(CommandRequest, ReplySender),
@@ -49,30 +51,29 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which to check that the socket file still exists.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Creates the socket, accessible only to its owner.
-fn bind(path: &Path) -> Result<UnixListener> {
-    let cannot = |e: std::io::Error| failed!("cannot open the control socket {}: {e}", path.display());
+/// Creates a socket with the given file mode.
+fn bind(path: &Path, mode: u32) -> Result<UnixListener> {
+    let cannot = |e: std::io::Error| failed!("cannot open the socket {}: {e}", path.display());
     // This process holds the host lock, so any existing socket is a stale one from a previous agent.
     match fs::remove_file(path) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(cannot(e)),
         _ => {}
     }
     let listener = UnixListener::bind(path).map_err(cannot)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).map_err(cannot)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(cannot)?;
     Ok(listener)
 }
 
-/// Opens the control socket and serves it in the background. If the socket is deleted, it is recreated, along with its
-/// directory if necessary.
-pub fn open(path: &Path, events: Events) -> Result<mpsc::Receiver<ControlRequest>> {
-    let mut listener = bind(path)?;
+/// Opens the control socket and the status socket, and serves them in the background.
+pub fn open(run_dir: &Path, events: Events) -> Result<mpsc::Receiver<ControlRequest>> {
     // A small queue is enough for one operator and a few tools. Additional requests wait.
-    let (questions, inbox) = mpsc::channel(16);
+    let (requests, inbox) = mpsc::channel(16);
     let reload =
-        |meant| post(move |State(to): Loop| command(to, move |answer| ControlRequest::Reload(meant, answer)));
+        |force| post(move |State(to): Loop| command(to, move |reply| ControlRequest::Reload(force, reply)));
     let router = Router::new()
         .route("/status", get(|State(to): Loop| handle_query(to, ControlRequest::Status)))
         .route("/slices", get(|State(to): Loop| handle_query(to, ControlRequest::Slices)))
+        .route("/config", get(|State(to): Loop| handle_query(to, ControlRequest::Config)))
         .route("/owner", get(owner))
         .route("/order", post(|State(to): Loop, Json(it)| command(to, |to| ControlRequest::Command(it, to))))
         .route(
@@ -83,20 +84,37 @@ pub fn open(path: &Path, events: Events) -> Result<mpsc::Receiver<ControlRequest
         .route("/reload/force", reload(true))
         .route("/restart", post(|State(to): Loop| command(to, ControlRequest::Restart)))
         .route_layer(from_fn(reject_expired))
-        .with_state(questions)
+        .with_state(requests.clone())
         .route("/events", get(|query| list_events(events, query)));
-    let path = path.to_owned();
+    listen(public_socket_path(run_dir), 0o666, move |listener| public::serve(listener, requests.clone()))?;
+    listen(socket_path(run_dir), 0o600, move |listener| {
+        let server = axum::serve(listener, router.clone());
+        async {
+            if let Err(error) = server.await {
+                tracing::error!("the control socket server stopped: {error}");
+            }
+        }
+    })?;
+    Ok(inbox)
+}
+
+/// Creates a socket and serves it in the background. If the socket is deleted, it is recreated, along with its directory
+/// if necessary.
+fn listen<F: Future<Output = ()> + Send>(
+    path: PathBuf,
+    mode: u32,
+    serve: impl Fn(UnixListener) -> F + Send + 'static,
+) -> Result<()> {
+    let mut listener = bind(&path, mode)?;
     tokio::spawn(async move {
         loop {
             tokio::select! {
-                Err(error) = async { axum::serve(listener, router.clone()).await } => {
-                    return tracing::error!("the control socket server stopped: {error}");
-                }
+                () = serve(listener) => return,
                 () = removed(&path) => {}
             }
             listener = loop {
-                let made = path.parent().map_or(Ok(()), fs::create_dir_all).map_err(Failure::failed);
-                match made.and_then(|()| bind(&path)) {
+                let created = path.parent().map_or(Ok(()), create_run_dir).map_err(Failure::failed);
+                match created.and_then(|()| bind(&path, mode)) {
                     Ok(listener) => break listener,
                     Err(error) => tracing::debug!("{error}"),
                 }
@@ -105,7 +123,7 @@ pub fn open(path: &Path, events: Events) -> Result<mpsc::Receiver<ControlRequest
             tracing::warn!("{} was deleted; the agent has recreated it", path.display());
         }
     });
-    Ok(inbox)
+    Ok(())
 }
 
 async fn removed(path: &Path) {
@@ -114,7 +132,7 @@ async fn removed(path: &Path) {
     }
 }
 
-type Queue = mpsc::Sender<ControlRequest>;
+pub(super) type Queue = mpsc::Sender<ControlRequest>;
 type Loop = State<Queue>;
 
 #[derive(Deserialize)]
@@ -125,8 +143,7 @@ struct OwnerQuery {
 }
 
 async fn owner(State(to): Loop, Query(query): Query<OwnerQuery>) -> Response {
-    match dispatch(to, |answer| ControlRequest::Owner(query.client, query.port, query.service, answer)).await
-    {
+    match dispatch(to, |reply| ControlRequest::Owner(query.client, query.port, query.service, reply)).await {
         Ok(Ok(owner)) => Json(owner).into_response(),
         Ok(Err(why)) => (StatusCode::NOT_FOUND, why).into_response(),
         Err(_) => shutting_down(),
@@ -152,7 +169,7 @@ async fn list_events(events: Events, Query(query): Query<EventsQuery>) -> Respon
 }
 
 /// Rejects commands whose client has already timed out. This happens after the agent has stalled, and the client may
-/// have taken other action in the meantime.
+/// have taken other action in the forceime.
 async fn reject_expired(request: Request, next: Next) -> Response {
     let gives_up =
         request.headers().get(DEADLINE_HEADER).and_then(|at| at.to_str().ok()?.parse().ok().map(Time));
@@ -163,8 +180,8 @@ async fn reject_expired(request: Request, next: Next) -> Response {
     next.run(request).await
 }
 
-async fn command(to: Queue, question: impl FnOnce(ReplySender) -> ControlRequest) -> Response {
-    match dispatch(to, question).await {
+async fn command(to: Queue, request: impl FnOnce(ReplySender) -> ControlRequest) -> Response {
+    match dispatch(to, request).await {
         Ok(Ok(message)) => Json(CommandResponse { message }).into_response(),
         Ok(Err(Failure::Usage(why) | Failure::File(why))) => (StatusCode::BAD_REQUEST, why).into_response(),
         Ok(Err(Failure::Unconfirmed(why))) => (StatusCode::GATEWAY_TIMEOUT, why).into_response(),
@@ -175,15 +192,18 @@ async fn command(to: Queue, question: impl FnOnce(ReplySender) -> ControlRequest
 
 async fn handle_query<T: Serialize>(
     to: Queue,
-    question: fn(oneshot::Sender<T>) -> ControlRequest,
+    request: fn(oneshot::Sender<T>) -> ControlRequest,
 ) -> Response {
-    dispatch(to, question).await.map_or_else(|_| shutting_down(), |answer| Json(answer).into_response())
+    dispatch(to, request).await.map_or_else(|_| shutting_down(), |reply| Json(reply).into_response())
 }
 
 /// Sends a request to the event loop and waits for the reply.
-async fn dispatch<T>(to: Queue, question: impl FnOnce(oneshot::Sender<T>) -> ControlRequest) -> Result<T> {
-    let (answer, waiting) = oneshot::channel();
-    let _ = to.send(question(answer)).await;
+pub(super) async fn dispatch<T>(
+    to: Queue,
+    request: impl FnOnce(oneshot::Sender<T>) -> ControlRequest,
+) -> Result<T> {
+    let (reply, waiting) = oneshot::channel();
+    let _ = to.send(request(reply)).await;
     waiting.await.map_err(Failure::failed)
 }
 

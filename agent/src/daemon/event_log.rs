@@ -1,5 +1,6 @@
-//! Decides which core events become operator events ([`Events`]), and suppresses duplicates. All core events are
-//! logged. Their messages are defined in [`crate::observe::conditions::event`].
+//! Decides which core events become operator events ([`Events`]), and suppresses duplicates. The protocol's own steps
+//! are logged only at the debug level.
+//! Their messages are defined in [`crate::observe::conditions::event`].
 
 use std::collections::BTreeSet;
 use std::mem::{Discriminant, discriminant};
@@ -8,11 +9,12 @@ use std::time::Duration;
 use onemac_core::node::{Event, HoldReason};
 use onemac_core::time::Time;
 
+use super::shares::Shares;
 use crate::observe::conditions::Unhealthy;
-use crate::observe::conditions::event::{describe, hold_text, slices_moved};
+use crate::observe::conditions::event::{admin_change, describe, hold_text};
 use crate::observe::events::{Events, Kind, Level, NewEvent};
 
-/// Idle time after which a planned handover is considered complete. All of its steps are reported as one event.
+/// Idle time after which a handover is reported even if it has not finished. All of its steps are reported as one event.
 const QUIET: Duration = Duration::from_secs(1);
 /// How long the host must wait without serving before this is reported. Shorter waits are a normal part of startup.
 const HOLD_REPORT_DELAY: Duration = Duration::from_secs(3);
@@ -36,20 +38,22 @@ pub struct EventLog {
     alive: BTreeSet<String>,
     /// Services reported as unhealthy, as (host, service) pairs. A host of `None` is the local host.
     unhealthy: BTreeSet<(Option<String>, String)>,
-    moves: Option<Moves>,
-}
-
-/// Accumulated steps of a handover in progress.
-struct Moves {
-    last: Time,
-    acquired: u32,
-    released: u32,
-    owned: u32,
+    /// Time of the latest step of a handover that has not been reported yet.
+    moved: Option<Time>,
+    /// The shares that were last reported.
+    shares: Shares,
+    /// Number of services in the active configuration.
+    pub service_count: usize,
 }
 
 impl EventLog {
     pub fn new(events: Events) -> Self {
         EventLog { events, ..EventLog::default() }
+    }
+
+    /// Sets the shares that this agent has taken over from the previous one.
+    pub fn with_shares(self, shares: Shares) -> Self {
+        EventLog { shares, ..self }
     }
 
     /// Logs an event from the core.
@@ -63,7 +67,13 @@ impl EventLog {
         {
             return;
         }
-        let (level, text) = describe(event);
+        let (level, text) = match event {
+            Event::AdminChange { host, weight, drained } => (
+                Level::Info,
+                admin_change(host.as_deref(), *weight, drained, drained.len() == self.service_count),
+            ),
+            _ => describe(event),
+        };
         if let Event::Holding { why } = event {
             self.record_hold(now, why, &text);
         }
@@ -73,7 +83,10 @@ impl EventLog {
                 self.events.emit(NewEvent { kind, level, host, service, servers: Vec::new(), text });
             }
             (None, level) => match event {
-                // Brief waits occur on every start. If one persists, `settle` reports it with advice.
+                Event::ViewChanged { .. } | Event::Agreed { .. } | Event::SlicesMoved { .. } => {
+                    tracing::debug!("{text}")
+                }
+                // Brief waits occur on every start. If one persists, `flush_pending` reports it with advice.
                 Event::Holding { why: HoldReason::Isolated } => {
                     tracing::info!("this host is waiting for traffic from another machine before it serves")
                 }
@@ -84,22 +97,27 @@ impl EventLog {
         }
     }
 
-    /// Reports completed handovers and persistent waits. Should be called about once per second.
+    /// Reports a persistent wait. Should be called about once per second.
     pub fn flush_pending(&mut self, now: Time) {
         if let Some((_, why)) = self.hold.take_if(|(since, _)| now.since(*since) >= HOLD_REPORT_DELAY) {
             self.events.emit(NewEvent::warning(Kind::NotServing, why));
         }
-        // The individual steps have already been logged.
-        let Some(Moves { acquired, released, owned, .. }) =
-            self.moves.take_if(|moves| now.since(moves.last) >= QUIET)
-        else {
+    }
+
+    /// Reports a handover once it has finished or has come to a halt.
+    pub fn report_shares(
+        &mut self,
+        now: Time,
+        is_settled: impl FnOnce() -> bool,
+        current: impl FnOnce() -> Shares,
+    ) {
+        if self.moved.take_if(|last| now.since(*last) >= QUIET || is_settled()).is_none() {
             return;
-        };
-        self.events.record(NewEvent::new(
-            Kind::SlicesMoved,
-            Level::Info,
-            slices_moved(acquired, released, owned),
-        ));
+        }
+        let before = std::mem::replace(&mut self.shares, current());
+        if let Some(text) = self.shares.describe_change(&before) {
+            self.events.emit(NewEvent::new(Kind::SlicesMoved, Level::Info, text));
+        }
     }
 
     /// Returns the operator event kind, or `None` if the event is only logged or has already been reported.
@@ -108,6 +126,8 @@ impl EventLog {
             // Report only the first start. Later incarnations are caused by events that have already been reported.
             Event::Started { .. } => {
                 (self.held, self.hold) = (None, None);
+                // The clients of the previous incarnation were lost along with it.
+                (self.moved, self.shares) = (None, Shares::default());
                 return (!std::mem::replace(&mut self.started, true)).then_some(Kind::Started);
             }
             Event::Resumed { .. } => {
@@ -129,12 +149,9 @@ impl EventLog {
                 host.iter().for_each(|host| self.forget(host));
                 Kind::HostLeft
             }
-            Event::SlicesMoved { acquired, released, owned } => {
-                let before = self.moves.take();
-                let (a, r) = before.map_or((0, 0), |moves| (moves.acquired, moves.released));
-                let (acquired, released) = (a + acquired, r + released);
-                self.moves = Some(Moves { last: now, acquired, released, owned: *owned });
-                if acquired > 0 {
+            Event::SlicesMoved { acquired, .. } => {
+                self.moved = Some(now);
+                if *acquired > 0 {
                     (self.held, self.hold) = (None, None);
                 }
                 return None;
@@ -153,11 +170,7 @@ impl EventLog {
             Event::DeliveryChanged { no_delivery: true } => Kind::DeliveryFailed,
             Event::DeliveryChanged { no_delivery: false } => Kind::DeliveryRestored,
             Event::KernelRefused => Kind::KernelRefused,
-            Event::Stalled { .. } | Event::LeaseExpired | Event::RenewalFailed => {
-                // Slices acquired during this incarnation are lost along with it.
-                self.moves = None;
-                Kind::LeaseExpired
-            }
+            Event::Stalled { .. } | Event::LeaseExpired | Event::RenewalFailed => Kind::LeaseExpired,
             Event::Isolated | Event::Unreachable | Event::Outvoted { .. } | Event::NewerVersion { .. } => {
                 Kind::Rejoining
             }
@@ -181,7 +194,7 @@ impl EventLog {
     /// Clears the liveness and health state of a host that is down or has left.
     fn forget(&mut self, host: &str) {
         self.alive.remove(host);
-        self.unhealthy.retain(|(ill, _)| ill.as_deref() != Some(host));
+        self.unhealthy.retain(|(on, _)| on.as_deref() != Some(host));
     }
 }
 
@@ -224,19 +237,19 @@ mod tests {
             service: "dns".into(),
             health_failure: why.map(Into::into),
         };
-        let (ill, there) = (|why| health(None, why), |why| health(Some("b"), why));
+        let (here, there) = (|why| health(None, why), |why| health(Some("b"), why));
         // Every agent emits these events at startup, both locally and on other hosts.
-        for event in [ill(Some(NOT_YET_CHECKED)), ill(None), there(Some(NOT_YET_CHECKED)), there(None)] {
+        for event in [here(Some(NOT_YET_CHECKED)), here(None), there(Some(NOT_YET_CHECKED)), there(None)] {
             log.record(Time(0), &event);
         }
         assert_eq!(reported(&log), []);
-        for event in [ill(Some("refused")), ill(Some("no answer")), there(Some("SERVFAIL")), ill(None)] {
+        for event in [here(Some("refused")), here(Some("timeout")), there(Some("SERVFAIL")), here(None)] {
             log.record(Time(0), &event);
         }
-        let told: Vec<_> = reported(&log).into_iter().map(|(kind, host, _)| (kind, host)).collect();
+        let events: Vec<_> = reported(&log).into_iter().map(|(kind, host, _)| (kind, host)).collect();
         let at = |kind, host: &str| (kind, host.to_owned());
         assert_eq!(
-            told,
+            events,
             [
                 at(Kind::ServiceUnhealthy, "me"),
                 at(Kind::ServiceUnhealthy, "b"),
@@ -246,18 +259,22 @@ mod tests {
     }
 
     #[test]
-    fn handover_steps_merge_into_one_event() {
-        let mut log = EventLog::new(Events::new("c", "me"));
-        let at = |ms: u64| Time(ms * 1_000_000);
-        for (ms, acquired, released, owned) in [(0, 100, 0, 100), (500, 50, 3, 147), (900, 3, 0, 150)] {
-            log.record(at(ms), &Event::SlicesMoved { acquired, released, owned });
-            log.flush_pending(at(ms + 90));
+    fn handover_is_reported_once_when_it_has_settled_or_halted() {
+        for (settles_ms, expected_ms) in [(1000, 1000), (9000, 1900)] {
+            let mut log = EventLog::new(Events::new("c", "me")).with_shares(Shares::example(50, 50));
+            for ms in (0..3000).step_by(100) {
+                if [0, 500, 900].contains(&ms) {
+                    log.record(
+                        Time::from_millis(ms),
+                        &Event::SlicesMoved { acquired: 9, released: 0, owned: 9 },
+                    );
+                }
+                log.report_shares(Time::from_millis(ms), || ms >= settles_ms, || Shares::example(100, 100));
+                assert_eq!(reported(&log).len(), usize::from(ms >= expected_ms), "after {ms} ms");
+            }
+            let text = "this host now serves 100 % of the clients of web (was 50 %)";
+            assert_eq!(reported(&log), [(Kind::SlicesMoved, "me".into(), text.into())]);
         }
-        assert_eq!(reported(&log), []);
-        log.flush_pending(at(1900));
-        log.flush_pending(at(2900));
-        let text = "this host took over 153 slices and released 3; it now owns 150";
-        assert_eq!(reported(&log), [(Kind::SlicesMoved, "me".into(), text.into())]);
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use onemac_core::node::Event;
 use onemac_core::time::Time;
+use onemac_decisions::agent::Agent;
 
 use super::announcements::Announcements;
 use super::context::Context;
@@ -13,8 +14,10 @@ use super::event_counts::EventCounts;
 use super::event_log::EventLog;
 use super::local_checks::LocalChecks;
 use super::roles::RoleReporter;
+use super::shares::Shares;
 use super::stop_wait::WaitLog;
 use super::systemd::Systemd;
+use crate::config::setup;
 use crate::kernel::Kernel;
 use crate::observe::log::Losses;
 use crate::observe::observers::Observers;
@@ -36,17 +39,19 @@ pub struct Housekeeping {
 }
 
 impl Housekeeping {
-    pub fn new(now: Time, context: &Context, continued: bool) -> Result<Self> {
+    pub fn new(now: Time, context: &Context, agent: &Agent, continued: bool) -> Result<Self> {
         let events = context.warnings.events();
         let mut observers = Observers::default();
         observers.start(&context.config, context.run_dir.clone(), events.initial_id());
+        let mut event_log = EventLog::new(events.clone()).with_shares(Shares::current(agent));
+        event_log.service_count = setup::services(&context.config).len();
         Ok(Housekeeping {
             roles: RoleReporter::new(context, continued)?,
             systemd: Systemd::open(now),
             counts: EventCounts::new(),
             observers,
             wait_log: WaitLog::default(),
-            event_log: EventLog::new(events.clone()),
+            event_log,
             surroundings: LocalChecks::new(now),
             announcements: Announcements::default(),
             losses: Losses::default(),
@@ -57,6 +62,7 @@ impl Housekeeping {
     /// Applies a new configuration, in which observers, addresses and ports may have changed.
     pub fn reconfigure(&mut self, now: Time, context: &Context) {
         self.observers.start(&context.config, context.run_dir.clone(), context.warnings.events().last_id());
+        self.event_log.service_count = setup::services(&context.config).len();
         (self.surroundings, self.announcements) = (LocalChecks::new(now), Announcements::default());
     }
 
@@ -64,6 +70,11 @@ impl Housekeeping {
     pub fn record_event(&mut self, now: Time, event: &Event) {
         self.counts.record_event(event);
         self.event_log.record(now, event);
+    }
+
+    /// Reports a change in this host's share of the clients. Call this after every step of the agent.
+    pub fn report_shares(&mut self, now: Time, agent: &Agent) {
+        self.event_log.report_shares(now, || agent.is_settled(), || Shares::current(agent));
     }
 
     /// Runs the once-per-second tasks if they are due, and returns whether they ran.

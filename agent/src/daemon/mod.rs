@@ -5,6 +5,7 @@ mod checks;
 mod connection_lists;
 mod conntrack_scan;
 mod context;
+mod drain_file;
 mod driver;
 mod event_counts;
 pub mod event_log;
@@ -20,6 +21,7 @@ mod restart;
 mod roles;
 pub mod run_files;
 mod secrets;
+mod shares;
 mod signals;
 mod slice_states;
 mod status;
@@ -27,7 +29,6 @@ mod stop_wait;
 mod systemd;
 mod transports;
 
-use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -45,6 +46,7 @@ use tokio::sync::mpsc;
 use self::checks::Checks;
 use self::connection_lists::Connections;
 use self::context::Context;
+use self::drain_file::DrainFile;
 use self::driver::{Activation, Driver, ExitState, Inputs, NoticeSources, Requests};
 use self::housekeeping::Housekeeping;
 use self::link_watch::LinkWatch;
@@ -56,7 +58,7 @@ use self::signals::{RestartWatch, Signals};
 use self::transports::Transports;
 use crate::config::secret::Secrets;
 use crate::config::setup;
-use crate::control::{server, socket_path};
+use crate::control::{self, server};
 use crate::director::forwards::{Hosts, Neighbours};
 use crate::director::{ipvs, neighbours, saved::SavedState};
 use crate::gossip::anti_entropy::{AntiEntropy, Identity};
@@ -111,7 +113,7 @@ pub async fn run(
     let open = |path: &Path| Recorder::open(path).map_err(cannot!("record to {}", path.display()));
     let recorder = record.map_or(Ok(Recorder::disabled()), open)?;
     let _lock = Lock::acquire()?;
-    fs::create_dir_all(run_dir).map_err(cannot!("create the run directory {}", run_dir.display()))?;
+    control::create_run_dir(run_dir).map_err(cannot!("create the run directory {}", run_dir.display()))?;
     let _run_dir_lock = Lock::acquire_run_dir(run_dir)?;
     let events = Events::open(run_dir, &config.cluster, &host.name);
     let warnings = Warnings::new(events.clone());
@@ -135,7 +137,7 @@ pub async fn run(
     };
     let name = configs.start_params().cluster.config;
     let (socket, incoming) = open_socket(&context, &configs).await?;
-    let questions = server::open(&socket_path(run_dir), events)?;
+    let questions = server::open(run_dir, events)?;
     let (signals, mut restart) = (Signals::open()?, RestartWatch::open()?);
 
     let mut file = CheckpointFile::new(run_dir, &context.host.name, name, warnings.clone());
@@ -161,7 +163,8 @@ pub async fn run(
     let result = match Kernel::bring_up(wanted, config.xdp, run_dir, last.is_some(), &hosts, warnings).await {
         Ok((kernel, leftover, commits)) => {
             let (kernel, checkpoint) = (Arc::new(kernel), last.and_then(|last| last.core));
-            let files = RunFiles { checkpoint: file, generation, recorder };
+            let files =
+                RunFiles { checkpoint: file, generation, drain: DrainFile::open(&context.file), recorder };
             let endpoints = Endpoints {
                 socket,
                 incoming,
@@ -174,8 +177,14 @@ pub async fn run(
                 checkpoint,
             };
             let served = serve(context, Arc::clone(&kernel), leftover, commits, endpoints).await;
-            if let Ok(ExitState::KernelStillServing) = served {
-                exit_without_teardown(run_dir, restart.is_restart());
+            // IPVS virtual services have no owner, and keepalived adopts those that already exist. A delayed cleanup
+            // would delete them under it, so they outlive this agent only for a restart.
+            if matches!(served, Ok(ExitState::KernelStillServing)) {
+                let is_restart = restart.is_restart();
+                if is_restart || !table.has_entries() {
+                    exit_without_teardown(run_dir, is_restart);
+                }
+                tracing::info!("this host has IPVS virtual services, so it removes them and the VIPs now");
             }
             let failures = kernel.tear_down().await;
             failures.iter().for_each(|failure| tracing::error!("{failure}"));
@@ -184,7 +193,7 @@ pub async fn run(
         Err(error) => Err(error),
     };
     let result = result.and(table.shutdown());
-    let _ = fs::remove_file(socket_path(run_dir));
+    control::remove_sockets(run_dir);
     run_files::remove(run_dir, false);
     result
 }
@@ -192,7 +201,7 @@ pub async fn run(
 /// Exits without cleaning up, as a crash would, so that an agent started right away can resume without breaking
 /// connections. Unless that agent is certain to start, a child process removes the leftover state after a while.
 fn exit_without_teardown(run_dir: &Path, is_restart: bool) -> ! {
-    let _ = fs::remove_file(socket_path(run_dir));
+    control::remove_sockets(run_dir);
     if is_restart {
         std::process::exit(0);
     }
@@ -270,6 +279,7 @@ async fn serve(
         agent.handle(clock::now(), Input::VipProbeReply { by: Some(mac) });
     }
     agent.restore(clock::now(), leftover.lease_until, run_files::load_overrides(&context.run_dir));
+    agent.restore_persistent_drain(clock::now(), files.drain.stored().clone());
 
     let path = kernel.spawn_monitor(known.clone());
     let (frame_watch, frames) = frame_watch::open(path.clone(), config.timing.heartbeat, &context.warnings)?;
@@ -277,6 +287,7 @@ async fn serve(
     let sources = NoticeSources { bodies: spread_bodies, frames, path, commits, questions, signals };
     let inputs = Inputs { alarm, incoming, gossip_in, notices: sources.merge(anti_entropy.terminated()) };
     let transports = Transports::new(socket, anti_entropy, beacon, frame_watch, context.warnings.clone());
+    let housekeeping = Housekeeping::new(clock::now(), &context, &agent, continued)?;
     let mut driver = Driver {
         agent,
         kernel,
@@ -290,7 +301,7 @@ async fn serve(
         files,
         requests: Requests::default(),
         activation: Activation::default(),
-        housekeeping: Housekeeping::new(clock::now(), &context, continued)?,
+        housekeeping,
         relay: relay::Relay::default(),
         context,
     };

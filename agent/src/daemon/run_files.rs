@@ -11,6 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::context::Context;
+use super::drain_file::DrainFile;
 use crate::config::setup;
 use crate::observe::conditions::{LocalFault, Slot};
 use crate::storage::checkpoint::{self, CheckpointFile};
@@ -34,6 +35,7 @@ const OVERRIDES: &str = "operator.json";
 pub struct RunFiles {
     pub checkpoint: CheckpointFile,
     pub generation: GenerationFile,
+    pub drain: DrainFile,
     pub recorder: Recorder,
 }
 

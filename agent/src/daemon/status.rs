@@ -1,6 +1,7 @@
 //! Builds the status shown to operators from the core's state, and adds advice.
 
 mod problems;
+mod standing;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,14 +9,13 @@ use std::net::IpAddr;
 use onemac_config::{Keyword, Mode};
 use onemac_core::node::{HostStatus, ServiceStatus, Status as CoreStatus};
 use onemac_core::report::{Claims, HostState, RemainingConnections};
-use onemac_core::service::Ineligible;
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
 use onemac_core::view::ConfigId;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::core_config::check_service;
 
-use self::problems::excluded;
+use self::problems::departed_hosts;
 use super::checks::Checks;
 use super::conntrack_scan::ConntrackScanner;
 use super::context::Context;
@@ -23,19 +23,20 @@ use super::housekeeping::Housekeeping;
 use super::leaving::quorum_loss_warning;
 use super::probes::{Probes, resolution};
 use super::real_servers::RealServers;
+use super::shares::Shares;
 use super::transports::Transports;
 use super::{protocol, secrets};
 use crate::config::secret::SecretId;
 use crate::config::setup;
 use crate::control::messages::{
-    Counters, Host, MovingSlice, Owner, Service, ServiceEligibility, Slice, Slices, StagedConfig, Status,
-    View, Warning,
+    Counters, Host, MovingSlice, Owner, Service, Slice, Slices, StagedConfig, Status, View, Warning,
 };
 use crate::director::engine;
 use crate::director::updates::Servers;
 use crate::gossip::auth::PeerSecrets;
 use crate::kernel::{PathState, conntrack, xdp};
-use crate::observe::conditions::{Condition, Text, Unhealthy, host_state};
+use crate::observe::conditions::{Condition, Severity, Text, Unhealthy, event};
+use crate::observe::overview;
 
 pub struct Snapshot<'a> {
     pub now: Time,
@@ -83,9 +84,12 @@ impl Snapshot<'_> {
         let core = node.status(now);
         let lease_ms = node.lease_until.map_or(0, |until| until.since(now).as_millis() as u64);
         let disagreed_ms = if core.agreed { 0 } else { now.since(node.last_agreed).as_millis() as u64 };
-        let speaks = self.transports.socket.peer_secrets();
+        let secrets_in_use = self.transports.socket.peer_secrets();
         let mut problems = self.problems(&core, lease_ms);
-        problems.extend(secrets::problem(context, &core, &speaks));
+        let (late, overdue): (Vec<_>, Vec<_>) =
+            departed_hosts(&core).partition(|condition| condition.severity() == Severity::Notice);
+        problems.extend(overdue.into_iter().map(Into::into));
+        problems.extend(secrets::problem(context, &core, &secrets_in_use));
         problems.extend(self.probes.problems(&core).into_iter().map(Into::into));
         problems.extend(
             resolution::problems(&context.host.name, &core, node, &context.config)
@@ -97,6 +101,7 @@ impl Snapshot<'_> {
         let protocol = protocol::protocol(&context.host.name, node, &core);
         let mut notes: Vec<Warning> =
             quorum_loss_warning(&node.configs, &core).into_iter().map(Into::into).collect();
+        notes.extend(late.into_iter().map(Warning::from));
         notes.extend(protocol::upgrade_note(&protocol));
         let of_config = context.config.notes().into_iter();
         let advice =
@@ -114,7 +119,7 @@ impl Snapshot<'_> {
             problems,
             warnings,
             notes,
-            hosts: core.hosts.iter().map(|h| self.host(h, speaks.get(&h.name))).collect(),
+            hosts: core.hosts.iter().map(|h| self.host(h, secrets_in_use.get(&h.name))).collect(),
             leaving: leaving.filter(|host| node.is_peer_alive(host)).cloned().collect(),
             services: core.services.iter().map(|s| self.service(s, &core)).collect(),
             probes_received: self.probes.reception_matrix(now, &core, &context.host.name),
@@ -147,35 +152,35 @@ impl Snapshot<'_> {
         }
     }
 
-    fn host(&self, h: &HostStatus, speaks: Option<&PeerSecrets>) -> Host {
+    fn host(&self, h: &HostStatus, secrets_in_use: Option<&PeerSecrets>) -> Host {
         let state = self.state_of(h);
         // Ignore a failed host's last claims, because other hosts have taken over those slices.
-        let living = Some(&h.report).filter(|_| h.alive);
+        let live = Some(&h.report).filter(|_| h.alive);
         let count =
-            |service: &String| living.and_then(|report| report.claims.get(service)).map_or(0, SliceSet::len);
+            |service: &String| live.and_then(|report| report.claims.get(service)).map_or(0, SliceSet::len);
         let services = setup::services(&self.context.config).into_iter();
-        let left = living.map_or(RemainingConnections::default(), |report| report.left);
-        let wire_heard = self.agent.exchange.last_frame_from(&h.name);
+        let left = live.map_or(RemainingConnections::default(), |report| report.left);
+        let last_frame = self.agent.exchange.last_frame_from(&h.name);
         Host {
             name: h.name.clone(),
             state,
             alive: h.alive,
             weight: h.report.weight,
             heard_ms: h.heard_ms,
-            last_frame_ms: wire_heard.map(|at| self.now.since(at).as_millis() as u64),
+            last_frame_ms: last_frame.map(|at| self.now.since(at).as_millis() as u64),
             seen_ms: self.probes.seen_ms(self.now, &h.name),
-            no_delivery: living.is_some_and(|report| report.no_delivery),
+            no_delivery: live.is_some_and(|report| report.no_delivery),
             relay_test: self.probes.relay_test(self.now, &h.name),
-            still_relaying: living.is_some_and(|report| report.state == HostState::Draining)
+            still_relaying: live.is_some_and(|report| report.state == HostState::Draining)
                 && self.probes.has_vip_traffic(self.now, &h.name, &self.context.host.name),
             slices: services.map(|service| (service.clone(), count(&service))).collect(),
-            moving: living.map_or(0, |report| report.moving.values().map(SliceSet::len).sum()),
+            moving: live.map_or(0, |report| report.moving.values().map(SliceSet::len).sum()),
             connections: left.connections,
             oldest_s: left.oldest_s,
             drained: h.report.drained.iter().cloned().collect(),
             services: self.eligibility_by_service(h),
-            secret: speaks.and_then(|s| s.last).map(|id| id.to_string()),
-            secrets: speaks.map(|s| names(&s.accepts)).unwrap_or_default(),
+            secret: secrets_in_use.and_then(|s| s.last).map(|id| id.to_string()),
+            secrets: secrets_in_use.map(|s| names(&s.accepts)).unwrap_or_default(),
         }
     }
 
@@ -190,10 +195,14 @@ impl Snapshot<'_> {
         Service {
             name: s.name.clone(),
             mode: self.mode(&s.name).into(),
+            ports: written.map(standing::ports).unwrap_or_default(),
+            vips: written.map(|service| service.vips.clone()).unwrap_or_default(),
+            incidental: overview::is_incidental(&self.context.config, &s.name),
             owned: s.owned,
             moving: s.moving,
             unsettled: s.unsettled,
             drained: s.drained,
+            persistent_drain: self.agent.persistent_drain().covers(&s.name),
             role: self.housekeeping.roles.get(&s.name).map(|role| role.to_string()),
             healthy: why.as_deref().map(Unhealthy::decode).is_none_or(Unhealthy::is_standby),
             why,
@@ -216,63 +225,6 @@ impl Snapshot<'_> {
     fn mode(&self, service: &str) -> &'static str {
         let written = self.context.config.service(service);
         written.map_or(Mode::Shared, |s| s.mode).as_str()
-    }
-
-    fn eligibility_by_service(&self, h: &HostStatus) -> BTreeMap<String, ServiceEligibility> {
-        let services = setup::services(&self.context.config);
-        services.into_iter().map(|s| (s.clone(), self.eligibility(h, &s))).collect()
-    }
-
-    /// Returns the latest health check error for a service on a host, if the service is unhealthy there.
-    fn health_reason(&self, h: &HostStatus, service: &str) -> Option<String> {
-        match h.name == self.context.host.name {
-            true => self.agent.healths.unhealthy_reason(service),
-            false => h.report.health_failures.get(service).cloned(),
-        }
-    }
-
-    /// Returns whether a host may serve a service and, if not, why.
-    fn eligibility(&self, h: &HostStatus, service: &str) -> ServiceEligibility {
-        use Ineligible::{
-            Absent, Drained, LinkedService, NoDelivery, NoWeight, NotListed, NotServing, Off, Standby,
-        };
-        // A newly started incarnation has no view yet.
-        let serves = h.report.state.is_serving();
-        let ineligible = h.ineligible.get(service).or((!serves).then_some(&NotServing));
-        let reason = self.health_reason(h, service);
-        let health = reason.as_deref().map(Unhealthy::decode).map(|reason| match reason.is_fault() {
-            true => format!("unhealthy: {reason}"),
-            false => reason.to_string(),
-        });
-        let why = match ineligible {
-            Some(Off) => Some("the service is disabled (`mode: off`)".into()),
-            Some(NotListed) => Some("the host is not listed in the service's `hosts`".into()),
-            Some(Absent | NotServing) => Some(match self.state_of(h).as_str() {
-                "left" => "the host has left the cluster".into(),
-                "unknown" => "no heartbeat has been received from the host yet".into(),
-                _ if h.alive && h.report.config != self.agent.config() => {
-                    "the host has a different configuration".into()
-                }
-                "serving" | "draining" => "the host is not part of the local membership view yet".into(),
-                state => format!("the host is {}", host_state(state)),
-            }),
-            Some(Drained) => Some("drained by an operator".into()),
-            Some(NoWeight) => Some("the host has weight 0".into()),
-            Some(NoDelivery) => Some("the host cannot receive or reply to VIP traffic".into()),
-            Some(Ineligible::Unhealthy) => health.or_else(|| Some("unhealthy".into())),
-            Some(LinkedService) => Some(
-                "a service that must run on the same host is unhealthy, drained or on standby there".into(),
-            ),
-            Some(Standby) => Some("standby (another host is active)".into()),
-            None => health
-                .or_else(|| excluded(h, service).map(|excluded| format!("the host {excluded}")))
-                .map(|why| format!("{why}; still serving because no other host is available")),
-        };
-        let eligible =
-            matches!(ineligible, None | Some(NoDelivery | LinkedService | Ineligible::Unhealthy | Standby));
-        let moving = Some(h.report.moving.get(service).filter(|_| h.alive).map_or(0, SliceSet::len));
-        let healthy = reason.as_deref().map(Unhealthy::decode).is_none_or(Unhealthy::is_standby);
-        ServiceEligibility { eligible, healthy, why, moving }
     }
 
     /// Returns the slices that have been handed over, with their remaining connections.
@@ -300,10 +252,16 @@ impl Snapshot<'_> {
     pub fn status_line(&self) -> String {
         let status = self.agent.status(self.now);
         let alive = status.hosts.iter().filter(|h| h.alive).count();
-        let owned: u32 = status.services.iter().map(|s| s.owned).sum();
-        let slices = self.context.config.slices as usize * status.services.len();
-        let state = state_name(status.state);
-        format!("{state}, {owned} of {slices} slices, {alive} of {} hosts up", status.hosts.len())
+        let activity = match (&status.hold, status.state) {
+            (Some(reason), _) => {
+                let Text { what, advice } = event::hold_text(reason);
+                return format!("{what}; {advice}");
+            }
+            (None, HostState::Serving) => Shares::current(self.agent).describe(),
+            (None, HostState::Draining) => format!("drained, {}", Shares::current(self.agent).describe()),
+            (None, state) => state_name(state),
+        };
+        format!("{activity}; {alive} of {} hosts up", status.hosts.len())
     }
 
     /// Returns the output of `onemac owner`, or an error if the service does not exist.

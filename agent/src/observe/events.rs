@@ -271,8 +271,8 @@ impl Events {
         }
     }
 
-    /// Stores an event that has already been logged, possibly in more detail. It is still sent to the journal, for its
-    /// structured fields.
+    /// Stores an event and sends it only to the journal.
+    #[cfg(test)]
     pub fn record(&self, news: NewEvent) {
         if let Some(event) = self.push(news) {
             log_fields(&event, &event.text);

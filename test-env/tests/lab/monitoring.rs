@@ -189,8 +189,8 @@ fn http_clients_do_not_delay_lease_renewal() -> Result<()> {
     lab.wait_until("the page of a cluster in which all is well", PATIENCE, || {
         let page = get(lab.neighbour(), here.v4(), "/")?;
         let parts = [
-            "<th scope=\"row\"><i class=\"c1\"></i>h2<td>● serving",
-            "No warnings",
+            "<th scope=\"row\"><i class=\"c1\"></i>h2<td>● active",
+            "OK: clients are",
             "default: h1 50 %, h2 50 %",
         ];
         Ok(parts.iter().all(|part| page.contains(part)))

@@ -1,5 +1,8 @@
 //! Tests operator commands on a running cluster, and their output.
 
+mod monitoring;
+mod stopping;
+
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
@@ -237,8 +240,7 @@ fn drain_wait_shows_progress_and_leave_can_be_cancelled() -> Result<()> {
         .stdout(Stdio::piped())
         .spawn()?;
     let mut lines = BufReader::new(waiting.stdout.take().context("no pipe")?).lines();
-    let told =
-        lines.by_ref().map_while(Result::ok).find(|line| line.starts_with("1 connection left on slice"));
+    let told = lines.by_ref().map_while(Result::ok).find(|line| line.starts_with("1 connection left"));
     ensure!(told.is_some(), "it did not tell what is left");
     ensure!(row(&host.status()?, &name)?["connections"] == 1, "{}", host.status()?);
     let status = host.status()?;

@@ -64,8 +64,8 @@ impl<'a> Screenshots<'a> {
 
     fn expect_healthy(&mut self) -> Result<()> {
         self.lab.wait_settled()?;
-        let words = ["No warnings. 3 of 3 hosts are up.", "h2 ● serving", "default"];
-        self.show("healthy", &[], &words, &["no warnings", "h2 serving"])
+        let words = ["OK: clients are assigned to h1, h2 and h3", "h2 ● active", "default"];
+        self.show("healthy", &[], &words, &["no warnings", "h2 active"])
     }
 }
 
@@ -121,7 +121,7 @@ fn top_and_status_page_show_cluster_state() -> Result<()> {
     pictures.show(
         "one dead",
         &["h2 is down: no heartbeat for"],
-        &["2 of 3 hosts are up", "h2 ✕ down"],
+        &["WARNING: clients are assigned to h1 and h3", "h2 ✕ down"],
         &["h2 down"],
     )?;
     second.power_on()?;
@@ -131,8 +131,8 @@ fn top_and_status_page_show_cluster_state() -> Result<()> {
     pictures.top.press(&["End", "d"])?;
     lab.wait_until("the question", PATIENCE, || has(&pictures.top.text()?, &["y/n Drain h3?"]))?;
     pictures.top.press(&["y"])?;
-    let page = ["h3 ▼ draining", "default: h1 50 %, h2 50 %"];
-    pictures.show("one draining", &[], &page[..1], &["h3 draining", "h3 is drained (all services)"])?;
+    let page = ["h3 ▼ drained", "default: h1 50 %, h2 50 %"];
+    pictures.show("one draining", &[], &page[..1], &["h3 drained", "h3 is drained and"])?;
     let ring = "document.querySelector('.rings svg').getAttribute('aria-label')";
     lab.wait_until("the ring to show two hosts", PATIENCE, || {
         Ok(pictures.browser.evaluate(ring)? == page[1])
@@ -151,12 +151,7 @@ fn top_and_status_page_show_cluster_state() -> Result<()> {
     pictures.expect_healthy()?;
 
     lab.switch().partition(&["h1"], &["h2", "h3"], "")?;
-    pictures.show(
-        "split",
-        &["h2, h3 are down", "the network is partitioned"],
-        &["h1 cannot reach any other host"],
-        &[],
-    )?;
+    pictures.show("split", &["h2, h3 are down", "the network is partitioned"], &["CRITICAL: "], &[])?;
     lab.switch().heal_partition()?;
     pictures.expect_healthy()?;
 
@@ -184,7 +179,8 @@ fn page_is_responsive_self_contained_and_has_dark_mode() -> Result<()> {
     let mut browser = Browser::open(lab.host(1).netns(), lab.dir(), PAGE)?;
     // The text appears before the styles are applied, so also wait for the page to finish loading.
     lab.wait_until("the page", PATIENCE, || {
-        Ok(has(&browser.text()?, &["No warnings"])? && browser.evaluate("document.readyState")? == "complete")
+        Ok(has(&browser.text()?, &["OK: clients are"])?
+            && browser.evaluate("document.readyState")? == "complete")
     })?;
     let paper = "getComputedStyle(document.body).backgroundColor";
     let day = browser.evaluate(paper)?;

@@ -172,7 +172,7 @@ fn systemd_notifications_are_nonblocking_and_rate_limited() -> Result<()> {
     let mut heard = String::new();
     lab.wait_until("systemd to hear of it", PATIENCE, || {
         heard += &messages(&systemd)?.concat();
-        Ok(["READY=1\n", "WATCHDOG=1\n", "STATUS=serving, 512 of 1024 slices"]
+        Ok(["READY=1\n", "WATCHDOG=1\n", "STATUS=serving 50 % of the clients; 2 of 2 hosts up"]
             .iter()
             .all(|w| heard.contains(w)))
     })?;

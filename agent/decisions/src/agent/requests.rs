@@ -13,6 +13,7 @@ use super::{Agent, Output};
 use crate::commands::pending::{COMMAND_TIMEOUT, Pending, RETRY_INTERVAL};
 use crate::commands::{self, AdminCommand, Effect};
 use crate::configs::{LoadOutcome, RUN_RELOAD};
+use crate::operator::PersistentDrain;
 use crate::refusal::{CommandResult, Refusal};
 
 /// Time allowed after a stall for the agent to read all queued messages.
@@ -43,6 +44,7 @@ pub(super) struct Requests {
     is_stopped: bool,
     /// When a stop gives up waiting for open connections.
     stop_deadline: Option<Time>,
+    persistent_drain: PersistentDrain,
 }
 
 impl Requests {
@@ -55,6 +57,7 @@ impl Requests {
             awake: Time::default(),
             is_stopped: false,
             stop_deadline: None,
+            persistent_drain: PersistentDrain::default(),
         }
     }
 
@@ -130,6 +133,7 @@ impl Agent {
 
     fn execute(&mut self, now: Time, asker: Requester, command: AdminCommand) {
         let is_own = matches!(asker, Requester::Operator(_));
+        let persists = matches!(command, AdminCommand::PersistentDrain { .. });
         let said: CommandResult = match commands::execute(&mut self.configs, &self.node, now, command, is_own)
         {
             Err(why) => Err(Refusal::Failed(why)),
@@ -143,11 +147,34 @@ impl Agent {
                     said += "; systemd will still stop this agent when its stop timeout expires, so run `systemctl start \
                          onemac` now to have it started again immediately";
                 }
+                let drain = &mut self.requests.persistent_drain;
+                match &input {
+                    Input::Drain { service } if persists => drain.add(&self.configs, service.as_deref()),
+                    Input::Resume { service } => drain.remove(&self.configs, service.as_deref()),
+                    _ => {}
+                }
                 self.handle(now, input);
                 Ok(said)
             }
         };
         self.reply(asker, said);
+    }
+
+    /// Returns the drains that must outlast a reboot. The caller stores them before it sends a reply.
+    pub fn persistent_drain(&self) -> &PersistentDrain {
+        &self.requests.persistent_drain
+    }
+
+    /// Replaces the record of those drains without draining anything, for example because it could not be stored.
+    pub fn set_persistent_drain(&mut self, drain: PersistentDrain) {
+        self.requests.persistent_drain = drain;
+    }
+
+    /// Applies the drains that an earlier agent has stored. Call this before polling.
+    pub fn restore_persistent_drain(&mut self, now: Time, mut drain: PersistentDrain) {
+        drain.remove_foreign(&self.configs);
+        drain.inputs(&self.configs).into_iter().for_each(|input| self.handle(now, input));
+        self.requests.persistent_drain = drain;
     }
 
     /// Queues the reply to a command, after all outputs that the command caused.

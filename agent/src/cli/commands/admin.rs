@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 use super::inspect;
 use super::progress::Progress;
 use crate::control::client;
-use crate::control::messages::{
-    AdminCommand, CommandRequest, CommandResponse, MovingSlice, format_slice_count,
-};
+use crate::control::messages::{AdminCommand, CommandRequest, CommandResponse, MovingSlice};
 use crate::util::error::{Failure, Result};
+use crate::util::names::{format_age, pluralize};
 use crate::util::runtime::runtime;
 
 /// Interval between polls of the agent.
@@ -22,8 +21,8 @@ const ACTIVATION_POLL: Duration = Duration::from_millis(50);
 /// Maximum time to wait for a restarted agent to respond.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Maximum number of slices that are listed individually.
-const MAX_LISTED_SLICES: usize = 5;
+/// The first protocol version whose agents can keep a drain across a reboot.
+const PERSISTENT_DRAIN_PROTOCOL: u8 = 10;
 
 /// Implements `onemac resume` and `onemac weight`.
 pub fn send_admin_command(run_dir: &Path, host: Option<String>, command: AdminCommand) -> Result<()> {
@@ -38,9 +37,26 @@ pub fn ambiguous_name_error(command: &str, name: &str) -> Failure {
 }
 
 /// Implements `onemac drain`.
-pub fn drain(run_dir: &Path, host: Option<String>, service: Option<String>, wait: bool) -> Result<()> {
-    let command = AdminCommand::Drain { service: service.clone() };
+pub fn drain(
+    run_dir: &Path,
+    host: Option<String>,
+    service: Option<String>,
+    wait: bool,
+    persist: bool,
+) -> Result<()> {
+    let command = match persist {
+        true if inspect::status(run_dir)?.protocol.supported < PERSISTENT_DRAIN_PROTOCOL => {
+            return Err(failed!(
+                "the running agent is too old for --persist; run `onemac restart` to upgrade it"
+            ));
+        }
+        true => AdminCommand::PersistentDrain { service: service.clone() },
+        false => AdminCommand::Drain { service: service.clone() },
+    };
     post(run_dir, "/order", &CommandRequest { host: host.clone(), command })?;
+    if persist {
+        println!("the drain lasts until `onemac resume`, even across a reboot");
+    }
     if wait {
         wait_until_empty(run_dir, host, service.as_deref())?;
     }
@@ -159,54 +175,36 @@ fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>)
                 return Ok(());
             }
             0 if row.name == status.host && !found.is_empty() => describe_local_connections(&found),
-            0 if service.is_some() => {
-                format!("waiting for connections to close on {}", format_slice_count(moving))
+            0 if service.is_some() || row.connections == 0 => {
+                format!("waiting for the connections on {name} to close")
             }
-            0 => format_connections_left(
-                row.connections,
-                &format_slice_count(moving),
-                Some(u64::from(row.oldest_s)),
-            ),
-            n => format!("waiting to hand over {}", format_slice_count(n)),
+            0 => describe_wait(row.connections, row.oldest_s.into(), None),
+            _ => format!("waiting for other hosts to take over the clients of {name}"),
         };
         progress.update(text);
     }
 }
 
-/// Describes the connections that remain on this host, listing each slice if there are only a few.
+/// Describes the connections that remain on this host.
 fn describe_local_connections(moving: &[MovingSlice]) -> String {
-    let found: Vec<&MovingSlice> = moving.iter().filter(|m| m.connections.is_some_and(|n| n > 0)).collect();
-    if moving.iter().any(|m| m.connections.is_none()) {
-        return format!("scanning conntrack for connections on {}", format_slice_count(moving.len() as u32));
-    }
-    if found.len() > MAX_LISTED_SLICES {
-        let connections = found.iter().filter_map(|m| m.connections).sum();
-        let oldest = found.iter().filter_map(|m| m.oldest_s).max();
-        return format_connections_left(connections, &format_slice_count(found.len() as u32), oldest);
-    }
-    let line = |m: &&MovingSlice| {
-        format_connections_left(m.connections.unwrap_or(0), &format!("slice {}", m.slice), m.oldest_s)
-    };
-    match found.is_empty() {
-        true => "no connections left; finishing the handover".into(),
-        false => found.iter().map(line).collect::<Vec<_>>().join("\n"),
+    let open = || moving.iter().filter(|slice| slice.connections.is_some_and(|count| count > 0));
+    match open().filter_map(|slice| slice.connections).sum() {
+        _ if moving.iter().any(|slice| slice.connections.is_none()) => "counting the open connections".into(),
+        0 => "no connections left; finishing the handover".into(),
+        count => {
+            let oldest_s = open().filter_map(|slice| slice.oldest_s).max().unwrap_or(0);
+            describe_wait(count, oldest_s, open().map(|slice| slice.closes_in_s).max())
+        }
     }
 }
 
-/// Formats a line such as `3 connections left on slice 17, oldest 4 min`. An age of 0 means unknown.
-pub fn format_connections_left(connections: u32, of: &str, oldest_s: Option<u64>) -> String {
-    let what = if connections == 1 { "connection" } else { "connections" };
-    let oldest = oldest_s.filter(|&s| s > 0).map_or(String::new(), |s| format!(", oldest {}", age(s)));
-    format!("{connections} {what} left on {of}{oldest}")
-}
-
-/// Formats a duration in seconds, minutes or hours.
-fn age(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7200 => format!("{} min", seconds / 60),
-        _ => format!("{} h", seconds / 3600),
-    }
+/// Formats a line such as `3 connections left, oldest 4 min; waiting up to 9 min`. An age of 0 means unknown.
+fn describe_wait(connections: u32, oldest_s: u64, limit_s: Option<u64>) -> String {
+    let oldest = if oldest_s > 0 { format!(", oldest {}", format_age(oldest_s)) } else { String::new() };
+    // Whole minutes keep the line from changing every second, which would flood a log.
+    let limit =
+        limit_s.map_or("`drain_timeout`".into(), |seconds| format!("{} min", seconds.div_ceil(60).max(1)));
+    format!("{} left{oldest}; waiting up to {limit}", pluralize(connections, "connection"))
 }
 
 #[cfg(test)]
@@ -214,24 +212,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_remaining_connections_per_slice_when_few() {
+    fn sums_up_the_remaining_connections() {
         let moving = |slice, connections, oldest_s| MovingSlice {
             service: "default".into(),
             slice,
-            connections: Some(connections),
+            connections,
             oldest_s,
-            closes_in_s: 300,
+            closes_in_s: 290,
         };
-        let few = [moving(17, 3, Some(250)), moving(18, 0, None), moving(19, 1, None)];
-        assert_eq!(
-            describe_local_connections(&few),
-            "3 connections left on slice 17, oldest 4 min\n1 connection left on slice 19"
-        );
-        let many: Vec<MovingSlice> = (0..9).map(|s| moving(s, 2, Some(u64::from(s)))).collect();
-        assert_eq!(describe_local_connections(&many), "18 connections left on 9 slices, oldest 8 s");
-        assert_eq!(
-            describe_local_connections(&[MovingSlice { connections: None, ..moving(1, 0, None) }]),
-            "scanning conntrack for connections on 1 slice"
-        );
+        let few = [moving(17, Some(3), Some(250)), moving(18, Some(0), None), moving(19, Some(1), None)];
+        assert_eq!(describe_local_connections(&few), "4 connections left, oldest 4 min; waiting up to 5 min");
+        assert_eq!(describe_local_connections(&[moving(1, None, None)]), "counting the open connections");
     }
 }

@@ -11,7 +11,7 @@ use crate::config::secret::Secrets;
 use crate::config::setup;
 use crate::control::client;
 use crate::control::messages::{Owner, Status};
-use crate::observe::traffic;
+use crate::observe::{config_drift, traffic};
 use crate::util::error::{Failure, Result};
 use crate::util::names::natural_sort_key;
 use crate::util::runtime::runtime;
@@ -41,9 +41,17 @@ pub fn full_status(run_dir: &Path) -> Result<Status> {
     Ok(status)
 }
 
-/// Like `whole_status`, but sorted for display: live hosts first, in natural order (h2 before h10).
-pub fn sorted_status(run_dir: &Path) -> Result<Status> {
+/// Like [`full_status`], with a note if the config file has changed.
+pub fn annotated_status(run_dir: &Path) -> Result<Status> {
     let mut status = full_status(run_dir)?;
+    let drift = runtime()?.block_on(config_drift::note(run_dir, &status));
+    status.notes.extend(drift);
+    Ok(status)
+}
+
+/// Like [`annotated_status`], but sorted for display: live hosts first, in natural order (h2 before h10).
+pub fn sorted_status(run_dir: &Path) -> Result<Status> {
+    let mut status = annotated_status(run_dir)?;
     status.hosts.sort_by_cached_key(|host| (!host.alive, natural_sort_key(&host.name)));
     Ok(status)
 }

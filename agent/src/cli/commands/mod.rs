@@ -20,9 +20,7 @@ mod slices;
 mod status;
 mod switchover;
 mod top;
-mod verdict;
 
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,8 +74,8 @@ pub fn execute(command: Command) -> Result<()> {
                 None => inspect::owner_from_agent(client, port, service.as_deref(), &run_dir, json),
             }
         }
-        Command::Status { check: true, service, run_dir, .. } => verdict::check(&run_dir, service.as_deref()),
-        Command::Status { json, run_dir, .. } => status::status(&run_dir, json),
+        Command::Status { check: true, service, run_dir, .. } => status::check(&run_dir, service.as_deref()),
+        Command::Status { json, verbose, run_dir, .. } => status::status(&run_dir, json, verbose),
         Command::Doctor { file, host, json, run_dir } => {
             doctor::doctor(file.as_deref(), host.as_deref(), &run_dir, json)
         }
@@ -92,7 +90,9 @@ pub fn execute(command: Command) -> Result<()> {
         }
         Command::Drain { name: Some(name), .. } => Err(admin::ambiguous_name_error("drain", &name)),
         Command::Resume { name: Some(name), .. } => Err(admin::ambiguous_name_error("resume", &name)),
-        Command::Drain { host, service, wait, run_dir, .. } => admin::drain(&run_dir, host, service, wait),
+        Command::Drain { host, service, wait, persist, run_dir, .. } => {
+            admin::drain(&run_dir, host, service, wait, persist)
+        }
         Command::Resume { host, service, run_dir, .. } => {
             admin::send_admin_command(&run_dir, host, AdminCommand::Resume { service })
         }
@@ -215,7 +215,7 @@ fn clean(run_dir: &Path) -> Result<()> {
         eprintln!("onemac: {}; {}", warning.what, warning.advice);
     }
     let virtual_services = crate::director::ipvs::clean(run_dir)?;
-    let _ = fs::remove_file(crate::control::socket_path(run_dir));
+    crate::control::remove_sockets(run_dir);
     daemon::run_files::remove(run_dir, true);
     crate::director::saved::remove(run_dir);
     let mut removed = Vec::new();

@@ -10,8 +10,9 @@ use self::plan::Plan;
 use super::progress::Progress;
 use super::{admin, inspect};
 use crate::control::messages::{AdminCommand, CommandRequest, Host};
-use crate::daemon::run_files;
+use crate::observe::config_drift;
 use crate::util::error::Result;
+use crate::util::runtime::runtime;
 
 const POLL: Duration = Duration::from_millis(200);
 /// Maximum time to wait for each step.
@@ -19,9 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn switchover(run_dir: &Path, host: &str, service: Option<&str>) -> Result<()> {
     let status = inspect::status(run_dir)?;
-    let config = run_files::active_config(run_dir).ok_or_else(|| {
-        failed!("cannot read the active configuration in {}; run the command as root", run_dir.display())
-    })?;
+    let config = runtime()?.block_on(config_drift::active_config(run_dir))?;
     let plan = Plan::new(&config, &status, host, service)?;
     let Plan { service, target, .. } = &plan;
     let mut drained = Vec::new();

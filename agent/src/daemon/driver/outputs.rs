@@ -30,6 +30,7 @@ impl Driver {
         let Self { relay, context, agent, probes, connections, .. } = self;
         relay.apply_test_results(clock::now(), context, agent, probes, &mut connections.scanner);
         self.connections.scanner.schedule_if_needed(&self.agent);
+        self.store_persistent_drain();
         self.run_housekeeping();
         self.transports.publish_if_stable(clock::now()).await;
         if !self.activation.is_installing()
@@ -113,6 +114,7 @@ impl Driver {
     fn run_housekeeping(&mut self) {
         let (now, state) = (clock::now(), self.agent.state());
         self.transports.frame_watch.wake_if_silent(now);
+        self.housekeeping.report_shares(now, &self.agent);
         if self.housekeeping.systemd.due().is_some_and(|due| now >= due) {
             let line = match self.stop_wait(now) {
                 Some(wait) => wait.to_string(),

@@ -58,6 +58,7 @@ impl Driver {
                 Err(why) => restart::refuse(answer, why),
             },
             ControlRequest::Status(to) => drop(to.send(self.snapshot().status())),
+            ControlRequest::Config(to) => drop(to.send(self.agent.configs.active().to_yaml())),
             ControlRequest::Slices(to) => drop(to.send(self.snapshot().slices())),
             ControlRequest::Owner(client, port, service, to) => {
                 drop(to.send(self.snapshot().owner(client, port, service)));
@@ -65,8 +66,21 @@ impl Driver {
         }
     }
 
-    /// Sends the result of a command to whoever issued it.
-    pub(super) fn reply(&mut self, asker: Requester, said: CommandResult) {
+    /// Sends the result of a command to whoever issued it, once any change to the persistent drain is on disk.
+    pub(super) fn reply(&mut self, requester: Requester, result: CommandResult) {
+        if let Some((requester, result)) = self.files.drain.hold(&self.agent, requester, result) {
+            self.send_reply(requester, result);
+        }
+    }
+
+    /// Stores any change to the persistent drain, and sends the replies that have waited for that.
+    pub(super) fn store_persistent_drain(&mut self) {
+        for (requester, result) in self.files.drain.poll(&mut self.agent) {
+            self.send_reply(requester, result);
+        }
+    }
+
+    fn send_reply(&mut self, asker: Requester, said: CommandResult) {
         match asker {
             Requester::Host(host, id) => {
                 self.send_sealed(

@@ -1,5 +1,6 @@
 //! Detects cluster conditions from the core's state. Their messages are defined in [`crate::observe::conditions`].
 
+mod absence;
 mod config;
 mod membership;
 mod network;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use onemac_core::node::{HoldReason, HostStatus, Status as CoreStatus};
 use onemac_core::report::HostState;
 
+pub(super) use self::absence::departed_hosts;
 pub(super) use self::services::excluded;
 use super::Snapshot;
 use crate::config::setup;

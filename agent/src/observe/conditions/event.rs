@@ -3,8 +3,8 @@
 use onemac_core::node::{Event, HoldReason};
 
 use super::{HoldContext, Text, Unhealthy, hold};
-use crate::control::messages::format_slice_count;
 use crate::observe::events::Level;
+use crate::util::names::join_with_and;
 
 /// Returns the log level and the text of an event.
 pub fn describe(event: &Event) -> (Level, String) {
@@ -13,13 +13,8 @@ pub fn describe(event: &Event) -> (Level, String) {
     let rejoins =
         |why: &str| (Warn, format!("{why}; this host has stopped serving and is rejoining the cluster"));
     match event {
-        Event::Started { incarnation } => {
-            (Info, format!("joining the cluster (incarnation {incarnation}); not accepting VIP traffic yet"))
-        }
-        Event::Resumed { incarnation } => (
-            Info,
-            format!("agent restarted without interrupting traffic (continuing incarnation {incarnation})"),
-        ),
+        Event::Started { .. } => (Info, "joining the cluster; not serving clients yet".into()),
+        Event::Resumed { .. } => (Info, "the agent has restarted without interrupting traffic".into()),
         Event::Holding { why: why @ HoldReason::Listening { .. } } => (Info, hold_text(why).what),
         Event::Holding { why } => {
             let Text { what, advice } = hold_text(why);
@@ -39,9 +34,10 @@ pub fn describe(event: &Event) -> (Level, String) {
             (Info, format!("cluster membership is now {} (view {view})", hosts.join(", ")))
         }
         Event::Agreed { view } => (Info, format!("all hosts agree on the membership (view {view})")),
-        Event::SlicesMoved { acquired, released, owned } => {
-            (Info, slices_moved(*acquired, *released, *owned))
-        }
+        Event::SlicesMoved { acquired, released, owned } => (
+            Info,
+            format!("slices of all services together: {acquired} acquired, {released} released, {owned} now owned"),
+        ),
         Event::KernelRefused => (Warn, "the kernel rejected an nftables update; retrying".into()),
         Event::Stalled { gap_ms } => {
             rejoins(&format!("the agent was stalled for {gap_ms} ms, which is longer than its lease"))
@@ -68,23 +64,13 @@ pub fn describe(event: &Event) -> (Level, String) {
                 hosts.join(", ")
             ),
         ),
-        Event::DuplicateName { incarnation } => (
+        Event::DuplicateName { .. } => (
             Warn,
-            format!(
-                "another agent is sending heartbeats with this host's name (incarnation {incarnation}); check whether two \
-                 machines have the same hostname or `--host` value"
-            ),
+            "another agent is sending heartbeats with this host's name; check whether two machines have the same hostname \
+             or `--host` value"
+                .into(),
         ),
-        Event::AdminChange { host, weight, drained } => {
-            let drained = if drained.is_empty() { "none".into() } else { drained.join(", ") };
-            (
-                Info,
-                format!(
-                    "operator command applied to {}: weight {weight}, drained services: {drained}",
-                    who(host)
-                ),
-            )
-        }
+        Event::AdminChange { host, weight, drained } => (Info, admin_change(host.as_deref(), *weight, drained, false)),
         Event::Health { host, service, health_failure: None } => {
             (Info, format!("service {service} is healthy on {}", who(host)))
         }
@@ -92,10 +78,10 @@ pub fn describe(event: &Event) -> (Level, String) {
             reason if reason.is_fault() => {
                 (Warn, format!("service {service} is unhealthy on {}: {reason}", who(host)))
             }
-            reason => (Info, format!("service {service} is not active on {} yet: {reason}", who(host))),
+            reason => (Info, format!("service {service} on {}: {reason}", who(host))),
         },
         Event::Leaving { host } => {
-            (Info, format!("{} is leaving the cluster and handing over its slices", who(host)))
+            (Info, format!("{} is leaving the cluster and handing its clients over", who(host)))
         }
         Event::LeaveCancelled { host } => {
             (Info, format!("{} is no longer leaving, and stays in the cluster", who(host)))
@@ -119,11 +105,13 @@ pub fn hold_text(reason: &HoldReason) -> Text {
     hold::text(reason, &HoldContext::default())
 }
 
-pub fn slices_moved(acquired: u32, released: u32, owned: u32) -> String {
-    let change = match (acquired, released) {
-        (acquired, 0) => format!("took over {}", format_slice_count(acquired)),
-        (0, released) => format!("released {}", format_slice_count(released)),
-        (acquired, released) => format!("took over {} and released {released}", format_slice_count(acquired)),
-    };
-    format!("this host {change}; it now owns {owned}")
+/// Describes a host after a drain, a resume or a change of its weight.
+pub fn admin_change(host: Option<&str>, weight: u8, drained: &[String], is_fully_drained: bool) -> String {
+    let host = host.unwrap_or("this host");
+    match drained {
+        [] if weight == 0 => format!("{host} has weight 0, so it gets no new clients"),
+        [] => format!("{host} is in service with weight {weight}"),
+        _ if is_fully_drained => format!("{host} is drained, so it gets no new clients"),
+        _ => format!("{host} is drained for {}, and has weight {weight}", join_with_and(drained)),
+    }
 }

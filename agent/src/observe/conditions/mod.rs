@@ -60,6 +60,9 @@ pub enum Condition {
     /// A peer's heartbeats have stopped. `partitioned` is set if at least half of the cluster is silent, and `serving`
     /// is set if this host is serving.
     HostDown { host: String, silent_s: u64, partitioned: bool, serving: bool },
+    /// A peer has stopped without being drained and has not come back. `is_overdue` is set once a reboot no longer
+    /// explains that.
+    HostLeft { host: String, absent_s: u64, is_overdue: bool },
     /// No heartbeat has ever arrived from these peers.
     NeverSeen { hosts: Vec<String> },
     /// These peers are up but have not finished joining.
@@ -88,6 +91,8 @@ pub enum Condition {
     ConfigPendingOnPeers { hosts: Vec<String> },
     /// These peers have loaded a new configuration, but this host has not.
     ConfigPendingHere { hosts: Vec<String> },
+    /// The config file differs from the active configuration.
+    ConfigFileChanged { file: String, change: FileChange },
     /// No host is eligible to serve a service.
     ServiceUnserved { service: String },
     /// A host that was taken out of service keeps serving because no other host can.
@@ -123,6 +128,16 @@ pub enum Condition {
         absent: Vec<String>,
         one_suffices: bool,
     },
+}
+
+/// How the config file differs from the active configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FileChange {
+    /// A reload would make the changes that these phrases describe.
+    Reloadable(Vec<String>),
+    NeedsRestart,
+    /// The file is missing, unreadable or invalid.
+    Unusable,
 }
 
 /// The reason why a host would normally not accept new clients for a service.
@@ -164,6 +179,7 @@ impl Condition {
             Self::LeaseExpired => &cluster::LEASE_EXPIRED,
             Self::NoAgreement { .. } => &cluster::NO_AGREEMENT,
             Self::HostDown { .. } => &cluster::HOST_DOWN,
+            Self::HostLeft { .. } => &cluster::HOST_LEFT,
             Self::NeverSeen { .. } => &cluster::HOST_NEVER_SEEN,
             Self::Joining { .. } => &cluster::HOST_JOINING,
             Self::SlowPeers { .. } => &cluster::HOST_SLOW,
@@ -177,6 +193,7 @@ impl Condition {
             Self::ConfigMismatch { .. } => &config::CONFIG_MISMATCH,
             Self::UnlistedHosts { .. } => &config::HOST_NOT_IN_CONFIG,
             Self::ConfigPendingOnPeers { .. } | Self::ConfigPendingHere { .. } => &config::CONFIG_PENDING,
+            Self::ConfigFileChanged { .. } => &config::CONFIG_FILE_CHANGED,
             Self::ServiceUnserved { .. } => &service::SERVICE_UNSERVED,
             Self::LastResort { .. } => &service::LAST_RESORT,
             Self::ServiceUnhealthy { .. } => &service::SERVICE_UNHEALTHY,
@@ -206,6 +223,8 @@ impl Condition {
             Self::Probe(fault) if fault.is_critical() => Severity::Critical,
             Self::MixedVersions { .. }
             | Self::LeavingLosesQuorum { .. }
+            | Self::HostLeft { is_overdue: false, .. }
+            | Self::ConfigFileChanged { .. }
             | Self::Server(_)
             | Self::ConfigAdvice(_) => Severity::Notice,
             _ => Severity::Warning,

@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use super::{Condition, Excluded, Failover, Unhealthy, hold, rotation};
+use super::{Condition, Excluded, Failover, FileChange, Unhealthy, hold, rotation};
+use crate::config::instance::names;
+use crate::util::names::format_age;
 
 /// The human-readable description of a condition.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +66,7 @@ impl Condition {
             ),
             Self::NoAgreement { hosts } => Text::new(
                 format!(
-                    "this host disagrees with {} about the cluster membership, and cannot take over slices until they agree",
+                    "this host disagrees with {} about the cluster membership, and cannot take over clients until they agree",
                     if hosts.is_empty() { "the other hosts".into() } else { hosts.join(", ") }
                 ),
                 "compare the output of `onemac status` on those hosts",
@@ -73,6 +75,18 @@ impl Condition {
                 format!("host {host} is down: no heartbeat for {silent_s} s"),
                 host_down_advice(*partitioned, *serving),
             ),
+            Self::HostLeft { host, absent_s, .. } => Text::new(
+                format!(
+                    "the agent on {host} was stopped {} ago and has not come back",
+                    format_age(*absent_s)
+                ),
+                format!(
+                    "check that the machine has booted, and run `systemctl start {}` there; if it is gone for good, remove it \
+                     from the config file and run `onemac apply`",
+                    names().unit
+                ),
+            ),
+            Self::ConfigFileChanged { file, change } => file_change_text(file, change),
             Self::NeverSeen { hosts } => Text::new(
                 format!("no heartbeat has been received from {} since this agent started", hosts.join(", ")),
                 "start the agent there, or check for a firewall that blocks the gossip port",
@@ -163,7 +177,8 @@ impl Condition {
             ),
             Self::ConfigPendingOnPeers { hosts } => Text::new(
                 format!("a new configuration is pending: it has not been loaded on {}", hosts.join(", ")),
-                "copy the config file there and run `onemac reload` there; the old configuration stays active until then",
+                "run `onemac apply` on this host, or copy the config file to the other hosts and run `onemac reload` on \
+                 them; the old configuration stays active until then",
             ),
             Self::ConfigPendingHere { hosts } => Text::new(
                 format!("a new configuration has been loaded on {}, but not on this host", hosts.join(", ")),
@@ -234,6 +249,25 @@ pub(super) fn host_down_advice(partitioned: bool, serving: bool) -> &'static str
              running, the network is partitioned)"
         }
         (false, false) => "check that machine, its agent and its network",
+    }
+}
+
+fn file_change_text(file: &str, change: &FileChange) -> Text {
+    let differs = format!("{file} differs from the running configuration");
+    match change {
+        FileChange::Reloadable(changes) => Text::new(
+            if changes.is_empty() { differs } else { format!("{differs} ({})", changes.join("; ")) },
+            "run `onemac apply` to activate it on all hosts, or undo the edit; otherwise this host will disagree with the \
+             others after its next reboot",
+        ),
+        FileChange::NeedsRestart => Text::new(
+            format!("{differs} in settings that cannot be changed while the agent is running"),
+            "`onemac reload` lists those settings and says how to change them; undo the edit if it was not intended",
+        ),
+        FileChange::Unusable => Text::new(
+            format!("{file} is missing or invalid, so the agent would not start after a reboot"),
+            format!("run `onemac check {file}` to see the errors; the running configuration is not affected"),
+        ),
     }
 }
 

@@ -4,16 +4,15 @@
 //! Any text on the page may be untrusted, such as names or responses from broken servers, so all of it is escaped with
 //! [`Text`].
 
-use std::collections::BTreeMap;
 use std::f64::consts::TAU;
 use std::fmt::{self, Display, Formatter, Write};
 
-use crate::control::messages::{Host, Service, Status};
-use crate::observe::conditions::host_state;
+use crate::control::messages::{CheckState, Host, Service, Status};
 use crate::observe::events::{Event, Level};
-use crate::observe::summary::{WarningGroup, group_warnings};
+use crate::observe::overview::{self, Role, Standing, Verdict};
+use crate::observe::summary::{WarningGroup, group_warnings, with_code};
 use crate::observe::traffic::Rates;
-use crate::util::names::{join_abbreviated, pluralize};
+use crate::util::names::{format_age, join_abbreviated};
 
 /// Contents of `/page.css`.
 pub const STYLE: &str = include_str!("page.css");
@@ -50,7 +49,7 @@ impl<T: Display> Display for Text<T> {
 /// Renders the complete page.
 pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
     let s = status;
-    let troubles = group_warnings(s);
+    let warnings = group_warnings(s);
     format!(
         r#"<!doctype html>
 <html lang="en">
@@ -71,13 +70,13 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
 <h1>{cluster}</h1>
 <p>{vips} <span class="mac">{link}</span></p>
 </header>
-{verdict}{problems}
+{verdict}{problems}{notes}
 <section class="rings" aria-label="Share of clients per host">
 {rings}</section>
 <section>
 <h2>Hosts</h2>
 <div class="wide"><table>
-<thead><tr><th>Host<th>State<th>Last seen<th>Share<th>Services</thead>
+<thead><tr><th>Host<th>Role<th>Last seen<th>Clients<th>Services</thead>
 <tbody>
 {hosts}</tbody>
 </table></div>
@@ -100,38 +99,41 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
         host = Text(&s.host),
         vips = Text(s.describe_vips().join(" ")),
         link = Text(s.describe_link()),
-        verdict = verdict(s, troubles.len()),
-        problems = troubles.iter().map(problem).collect::<String>(),
-        rings = s.services.iter().map(|service| ring(s, service)).collect::<String>(),
+        verdict = verdict(s),
+        notes = notes(s),
+        problems = warnings.iter().map(problem).collect::<String>(),
+        rings = overview::main_services(s).map(|service| ring(s, service)).collect::<String>(),
         hosts = s.hosts.iter().enumerate().map(|(i, h)| row(s, i, h)).collect::<String>(),
         here = local_details(s, rates),
         events = list(events),
     )
 }
 
-/// Renders a one-line summary of the cluster's health.
-fn verdict(s: &Status, troubles: usize) -> String {
-    let alive = s.hosts.iter().filter(|h| h.alive).count();
-    let (class, mark, word) = match troubles {
-        0 => ("well", "✓", "No warnings".to_owned()),
-        n => ("ill", "!", pluralize(n as u64, "warning")),
-    };
-    let heard = match s.hosts.len() {
-        all if alive <= 1 && all > 1 => format!("{} cannot reach any other host", Text(&s.host)),
-        all => format!("{alive} of {all} hosts are up"),
-    };
-    format!(r#"<p class="verdict {class}"><b>{mark}</b> {word}. {heard}.</p>"#)
+fn verdict(s: &Status) -> String {
+    let verdict = Verdict::of(s);
+    let (class, mark) = if verdict.level == overview::Level::Ok { ("", "✓") } else { ("bad", "!") };
+    format!(r#"<p class="verdict {class}"><b>{mark}</b> {}</p>"#, Text(verdict))
 }
 
-fn problem(trouble: &WarningGroup) -> String {
-    let what: String = trouble.lines().map(|what| format!("<b>{}</b>", Text(what))).collect();
-    format!(r#"<div class="problem">{what}<p>{}</p></div>"#, Text(&trouble.remedy))
+/// Renders what is worth knowing but is not a fault.
+fn notes(s: &Status) -> String {
+    let infos = overview::infos(s).into_iter().map(|info| (info.what, info.advice.unwrap_or_default()));
+    let notes = s.notes.iter().map(|note| (with_code(&note.what, &note.code), note.advice.clone()));
+    let note = |(what, advice)| {
+        format!(r#"<div class="problem note"><b>{}</b><p>{}</p></div>"#, Text(what), Text(advice))
+    };
+    infos.chain(notes).map(note).collect()
+}
+
+fn problem(group: &WarningGroup) -> String {
+    let what: String = group.lines().map(|what| format!("<b>{}</b>", Text(what))).collect();
+    format!(r#"<div class="problem">{what}<p>{}</p></div>"#, Text(&group.remedy))
 }
 
 /// Renders a ring chart of each host's current share of a service.
 fn ring(s: &Status, service: &Service) -> String {
     let all = f64::from(s.slices.max(1));
-    let (mut arcs, mut names, mut told) = (String::new(), String::new(), Vec::new());
+    let (mut arcs, mut names, mut shares) = (String::new(), String::new(), Vec::new());
     let mut from = 0.0;
     for (i, host) in s.hosts.iter().enumerate() {
         let slices = f64::from(host.slices.get(&service.name).copied().unwrap_or(0)).min(all - from);
@@ -162,26 +164,27 @@ fn ring(s: &Status, service: &Service) -> String {
             let _ =
                 write!(names, r#"<text x="{x:.1}" y="{:.1}" text-anchor="{anchor}">{name}</text>"#, y + 4.0);
         }
-        told.push(format!("{} {share:.0} %", host.name));
+        shares.push(format!("{} {share:.0} %", host.name));
         from += slices;
     }
     if from < all {
-        told.push(match &*service.mode {
+        shares.push(match &*service.mode {
             "off" => "off".into(),
             _ => format!("not served {:.0} %", (all - from) * 100.0 / all),
         });
     }
-    let moves = match service.unsettled {
-        0 => String::new(),
-        n => format!(r#"<tspan x="0" dy="15">{n} moving</tspan>"#),
+    let ports = match &service.ports[..] {
+        [] => String::new(),
+        [first, _, _, ..] => format!(r#"<tspan x="0" dy="15">{}, …</tspan>"#, Text(first)),
+        ports => format!(r#"<tspan x="0" dy="15">{}</tspan>"#, Text(ports.join(", "))),
     };
-    let answers = |h: &Host| {
+    let is_healthy = |h: &Host| {
         h.slices.get(&service.name).is_some_and(|slices| *slices > 0)
             && h.services.get(&service.name).is_none_or(|standing| standing.healthy)
     };
     let nobody = match from {
         0.0 => r#"<tspan x="0" dy="15">not served</tspan>"#,
-        _ if !s.hosts.iter().any(answers) => r#"<tspan class="ill" x="0" dy="15">no healthy host</tspan>"#,
+        _ if !s.hosts.iter().any(is_healthy) => r#"<tspan class="bad" x="0" dy="15">no healthy host</tspan>"#,
         _ => "",
     };
     format!(
@@ -189,60 +192,51 @@ fn ring(s: &Status, service: &Service) -> String {
 <circle class="nobody" r="{BAND}"/>
 <g transform="rotate(-90)">{arcs}</g>
 <g class="names">{names}</g>
-<text class="service" y="4">{}{moves}{nobody}</text>
+<text class="service" y="4">{}{ports}{nobody}</text>
 </svg>
 "#,
         Text(&service.name),
-        Text(told.join(", ")),
+        Text(shares.join(", ")),
         Text(&service.name),
     )
 }
 
 /// Renders one row of the hosts table.
 fn row(s: &Status, i: usize, h: &Host) -> String {
-    let mark = match h.state.as_str() {
-        "serving" => "●",
-        "draining" | "leaving" => "▼",
-        "joining" => "▲",
-        _ => "✕",
+    let role = overview::host_role(s, h);
+    let mark = match role {
+        Role::Active => "●",
+        Role::Standby | Role::WeightZero | Role::Unused => "○",
+        Role::Drained | Role::Leaving | Role::Stopped => "▼",
+        Role::Joining => "▲",
+        Role::OutOfService | Role::Isolated | Role::Down | Role::NeverSeen => "✕",
     };
     let heard = match h.heard_ms {
         _ if h.name == s.host => "this host".into(),
         None => "never".into(),
         Some(ms) if ms < 10_000 => format!("{ms} ms ago"),
-        Some(ms) => format!("{} ago", age(ms / 1000)),
+        Some(ms) => format!("{} ago", format_age(ms / 1000)),
     };
     let share = s.share(h) * 100.0;
+    let standings = overview::main_services(s).filter(|_| h.alive);
+    let standings = standings.filter_map(|service| Some((Standing::of(s, service, h)?, &service.name)));
     // Health check errors are omitted here because they are shown above the table.
-    let mut reasons: BTreeMap<(bool, &str), Vec<&String>> = BTreeMap::new();
-    for (service, standing) in h.services.iter().filter(|_| h.alive) {
-        let why = standing.why.as_deref().map(|why| if standing.healthy { why } else { "unhealthy" });
-        reasons.entry((standing.healthy, why.unwrap_or_default())).or_default().push(service);
-    }
-    let mut services: Vec<String> = Vec::new();
-    for ((healthy, why), names) in reasons.iter().filter(|((_, why), _)| !why.is_empty()) {
-        let class = if *healthy { "" } else { r#" class="ill""# };
-        services.push(format!("<span{class}>{}: {}</span>", Text(join_abbreviated(names)), Text(why)));
-    }
-    if h.no_delivery {
-        services.push(r#"<span class="ill">cannot receive or reply to VIP traffic</span>"#.into());
-    }
-    if h.connections > 0 {
-        services.push(format!(
-            "{} connections left on {} slices that it has handed over",
-            h.connections, h.moving
-        ));
-    }
-    if services.is_empty() {
-        services.push(if h.alive { "✓ all" } else { "–" }.into());
-    }
+    let describe = |(standing, names): (Standing, Vec<&String>)| {
+        let class = if standing.check == Some(CheckState::Failing) { r#" class="bad""# } else { "" };
+        let share = if standing.percent > 0 { format!(", {} %", standing.percent) } else { String::new() };
+        let remark = standing.remark.as_ref().map(|remark| format!("; {remark}")).unwrap_or_default();
+        let text =
+            format!("{}: {}{share}, {}{remark}", join_abbreviated(&names), standing.role, standing.health());
+        format!("<span{class}>{}</span>", Text(text))
+    };
+    let services: Vec<String> = overview::group_by(standings).into_iter().map(describe).collect();
     format!(
         r#"<tr class="{}"><th scope="row"><i class="c{}"></i>{}<td>{mark} {}<td>{heard}<td><meter max="100" value="{share:.1}">{share:.0} %</meter> {share:.1} %<td>{}
 "#,
         Text(&h.state),
         i % COLOURS,
         Text(&h.name),
-        Text(host_state(&h.state)),
+        role,
         services.join("<br>"),
     )
 }
@@ -254,9 +248,9 @@ fn local_details(s: &Status, rates: Option<Rates>) -> String {
         (Some(id), true) => format!("{id}, agreed"),
         (Some(id), false) => format!("{id}, not agreed for {:.1} s", s.view.disagreed_ms as f64 / 1000.0),
     };
-    let lapses = s.counters.leases_expired;
+    let expiries = s.counters.leases_expired;
     let mut items = vec![
-        ("Lease", format!("{} ms remaining; expired {lapses} times since the agent started", s.lease_ms)),
+        ("Lease", format!("{} ms remaining; expired {expiries} times since the agent started", s.lease_ms)),
         ("Membership view", view),
     ];
     if let Some(rates) = rates {
@@ -268,7 +262,7 @@ fn local_details(s: &Status, rates: Option<Rates>) -> String {
     let up = crate::util::clock::unix_ns() / 1_000_000_000;
     items.push((
         "Agent",
-        format!("{}, up {}", env!("CARGO_PKG_VERSION"), age(up.saturating_sub(s.counters.started_s))),
+        format!("{}, up {}", env!("CARGO_PKG_VERSION"), format_age(up.saturating_sub(s.counters.started_s))),
     ));
     items.iter().map(|(what, is)| format!("<dt>{what}<dd>{}\n", Text(is))).collect()
 }
@@ -304,16 +298,6 @@ fn subject(event: &Event) -> String {
     }
 }
 
-/// Formats a duration in the largest suitable unit.
-fn age(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7200 => format!("{} min", seconds / 60),
-        7200..172_800 => format!("{} h", seconds / 3600),
-        _ => format!("{} days", seconds / 86_400),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -330,7 +314,9 @@ mod tests {
         status.interface = evil.into();
         status.view.id = Some(evil.into());
         status.warnings = vec![Warning::example(evil, evil)];
+        status.notes = vec![Warning::example(evil, evil)];
         status.services[0].name = evil.into();
+        status.services[0].ports = vec![evil.into()];
         for host in &mut status.hosts {
             host.name = evil.into();
             host.state = evil.into();

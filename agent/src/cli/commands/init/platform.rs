@@ -88,7 +88,7 @@ pub fn choose(requested: Option<Link>, platform: Option<&Platform>) -> (Link, St
         ),
         (None, None) => {
             "which needs a switch that floods unknown unicast, as ordinary switches and Linux bridges do. \
-                         If yours does not, use `--link relay`."
+                         If clients get no reply, the network may not flood: use `--link relay`."
                 .into()
         }
     };

@@ -77,7 +77,11 @@ mod tests {
     /// The joining host must write the same file as the first host, whichever release that runs.
     #[test]
     fn token_of_release_0_3_keeps_its_meaning() {
-        let (settings, _) = decode("@OLD@").unwrap();
+        // The cluster, the VIP, the gossip port, one host, the preset `web` and the secret.
+        let mut bytes = b"\x01c\x01\0\xc0\0\x02\x50\x01\x01\x01a\0\xc0\0\x02\x0b\x01e\x01\0".to_vec();
+        bytes.extend([7; 32]);
+        bytes.extend(checksum(&bytes));
+        let (settings, _) = decode(&format!("onemac1_{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))).unwrap();
         let text = settings.to_yaml("secret.key");
         assert!(
             text.contains("vips: [192.0.2.80]\n\n# A machine") && text.contains("ports: [80]\n"),

@@ -16,12 +16,13 @@ use std::thread;
 use std::time::Duration;
 
 use nix::sys::signal::{SigHandler, Signal, signal};
-use ratatui::Terminal;
 use ratatui::backend::TermionBackend;
+use ratatui::layout::Rect;
 use ratatui::termion::event::Key;
 use ratatui::termion::input::TermRead;
 use ratatui::termion::raw::IntoRawMode;
 use ratatui::termion::screen::IntoAlternateScreen;
+use ratatui::{Terminal, TerminalOptions, Viewport};
 
 use self::board::{Board, KeyAction};
 use super::{admin, inspect};
@@ -34,6 +35,8 @@ use crate::util::error::{Failure, Result};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum delay before a terminal resize or a signal is noticed.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
+/// The area to draw in if the terminal does not know its size.
+const SERIAL_CONSOLE: Rect = Rect::new(0, 0, 80, 24);
 
 /// Messages from the background threads to the UI thread.
 enum UiMessage {
@@ -61,23 +64,23 @@ pub fn top(run_dir: &Path) -> Result<()> {
     let colours = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let mut board = Board::new(first, colours);
     install_signal_handlers();
-    let (tell, news) = mpsc::channel();
-    watch(run_dir.to_owned(), tell.clone());
-    read_keys(tell.clone());
+    let (sender, messages) = mpsc::channel();
+    watch(run_dir.to_owned(), sender.clone());
+    read_keys(sender.clone());
     // Save the panic message, which would otherwise disappear with the alternate screen.
     static PANIC: Mutex<String> = Mutex::new(String::new());
     panic::set_hook(Box::new(|panic| {
-        if let Ok(mut said) = PANIC.lock() {
-            *said = panic.to_string();
+        if let Ok(mut text) = PANIC.lock() {
+            *text = panic.to_string();
         }
     }));
     // The terminal is restored when this returns, even after a panic.
-    let shown = panic::catch_unwind(AssertUnwindSafe(|| show(&mut board, &news, &tell, run_dir)));
+    let shown = panic::catch_unwind(AssertUnwindSafe(|| show(&mut board, &messages, &sender, run_dir)));
     match shown {
         Ok(shown) => shown.map_err(|e| failed!("cannot write to the terminal: {e}")),
         Err(_) => {
-            let said = PANIC.lock().map(|said| said.clone()).unwrap_or_default();
-            Err(failed!("`onemac top` crashed (the agent is not affected): {said}"))
+            let text = PANIC.lock().map(|text| text.clone()).unwrap_or_default();
+            Err(failed!("`onemac top` crashed (the agent is not affected): {text}"))
         }
     }
 }
@@ -93,20 +96,20 @@ fn install_signal_handlers() {
     }
 }
 
-fn watch(run_dir: PathBuf, tell: Sender<UiMessage>) {
+fn watch(run_dir: PathBuf, sender: Sender<UiMessage>) {
     thread::spawn(move || {
         let mut traffic = Traffic::default();
         let mut after = 0;
         loop {
-            let question = format!("/events?after={after}&wait=false");
-            let events: Vec<Event> = inspect::query(&run_dir, &question).unwrap_or_default();
+            let path = format!("/events?after={after}&wait=false");
+            let events: Vec<Event> = inspect::query(&run_dir, &path).unwrap_or_default();
             after = events.last().map_or(after, |event| event.id);
-            if tell.send(UiMessage::Events(events)).is_err() {
+            if sender.send(UiMessage::Events(events)).is_err() {
                 return;
             }
             let status = inspect::sorted_status(&run_dir);
             let rates = status.as_ref().ok().and_then(|status| traffic.read(status));
-            if tell.send(UiMessage::Status(Box::new(status), rates)).is_err() {
+            if sender.send(UiMessage::Status(Box::new(status), rates)).is_err() {
                 return;
             }
             thread::sleep(POLL_INTERVAL);
@@ -114,10 +117,10 @@ fn watch(run_dir: PathBuf, tell: Sender<UiMessage>) {
     });
 }
 
-fn read_keys(tell: Sender<UiMessage>) {
+fn read_keys(sender: Sender<UiMessage>) {
     thread::spawn(move || {
         for key in io::stdin().keys().map_while(io::Result::ok) {
-            if tell.send(UiMessage::Key(key)).is_err() {
+            if sender.send(UiMessage::Key(key)).is_err() {
                 return;
             }
         }
@@ -128,16 +131,20 @@ fn read_keys(tell: Sender<UiMessage>) {
 
 fn show(
     board: &mut Board,
-    news: &Receiver<UiMessage>,
-    tell: &Sender<UiMessage>,
+    messages: &Receiver<UiMessage>,
+    sender: &Sender<UiMessage>,
     run_dir: &Path,
 ) -> io::Result<()> {
     let screen = io::stdout().into_raw_mode()?.into_alternate_screen()?;
-    let mut terminal = Terminal::new(TermionBackend::new(screen))?;
+    let viewport = match ratatui::termion::terminal_size()? {
+        (0, _) | (_, 0) => Viewport::Fixed(SERIAL_CONSOLE),
+        _ => Viewport::Fullscreen,
+    };
+    let mut terminal = Terminal::with_options(TermionBackend::new(screen), TerminalOptions { viewport })?;
     while !SHOULD_EXIT.load(Ordering::Relaxed) {
         // `draw` re-reads the terminal size on every call.
         terminal.draw(|frame| view::draw(frame, board))?;
-        let key = match news.recv_timeout(REDRAW_INTERVAL) {
+        let key = match messages.recv_timeout(REDRAW_INTERVAL) {
             Ok(UiMessage::Status(status, rates)) => {
                 board.update(*status, rates);
                 continue;
@@ -158,10 +165,10 @@ fn show(
             None => {}
             Some(KeyAction::Quit) => break,
             Some(KeyAction::Execute(request)) => {
-                let (run_dir, tell) = (run_dir.to_owned(), tell.clone());
+                let (run_dir, sender) = (run_dir.to_owned(), sender.clone());
                 thread::spawn(move || {
-                    let said = admin::send(&run_dir, "/order", &request);
-                    tell.send(UiMessage::CommandResult(said.unwrap_or_else(|error| error.to_string())))
+                    let text = admin::send(&run_dir, "/order", &request);
+                    sender.send(UiMessage::CommandResult(text.unwrap_or_else(|error| error.to_string())))
                 });
             }
         }

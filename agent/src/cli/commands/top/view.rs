@@ -9,8 +9,8 @@ use ratatui::widgets::{Paragraph, Wrap};
 use super::board::{Board, Mode};
 use crate::cli::commands::status;
 use crate::control::messages::{Host, Status};
-use crate::observe::conditions::host_state;
 use crate::observe::events::{Event, Level};
+use crate::observe::overview::{self, Role, Verdict};
 use crate::observe::summary::group_warnings;
 
 /// Minimum terminal size needed to show anything useful.
@@ -27,9 +27,9 @@ pub fn draw(frame: &mut Frame, board: &Board) {
     }
     let status = &board.status;
     // Reserve at least half of the screen for warnings.
-    let hosts = (status.hosts.len() as u16 + 1).min((area.height - 4) / 2);
+    let hosts = (status.hosts.len() as u16 + 1).min((area.height - 4) / 2).max(2);
     let [head, table, rest, foot] = Layout::vertical([
-        Constraint::Length(3),
+        Constraint::Length(4),
         Constraint::Length(hosts),
         Constraint::Fill(1),
         Constraint::Length(1),
@@ -51,17 +51,12 @@ pub fn draw(frame: &mut Frame, board: &Board) {
 
 fn heading(board: &Board) -> Vec<Line<'static>> {
     let status = &board.status;
-    let vips: Vec<String> = status.vips.iter().map(ToString::to_string).collect();
-    let view = status::membership(status);
-    let second = match &board.status_error {
+    let verdict = match &board.status_error {
         Some(why) => format!("AGENT NOT RESPONDING, data is stale: {why}"),
-        None => format!("host {} ({})  {view}  lease {} ms", status.host, status.state, status.lease_ms),
+        None => Verdict::of(status).to_string(),
     };
-    let bold = Style::new().add_modifier(Modifier::BOLD);
-    let mut lines = vec![
-        Line::styled(format!("cluster {}  VIP {}", status.cluster, vips.join(" ")), bold),
-        Line::styled(second, if board.status_error.is_some() { bold } else { Style::new() }),
-    ];
+    let mut lines = vec![Line::styled(verdict, Style::new().add_modifier(Modifier::BOLD))];
+    lines.extend(status::identity(status).map(Line::raw));
     lines.extend(board.rates.map(|rates| Line::raw(format!("{}: {rates}", status.interface))));
     lines
 }
@@ -70,23 +65,23 @@ fn heading(board: &Board) -> Vec<Line<'static>> {
 fn rows(board: &Board, room: usize, width: u16) -> Vec<Line<'static>> {
     let status = &board.status;
     let name = status.hosts.iter().map(|host| host.name.len()).max().unwrap_or(0).clamp(4, 16);
-    let heading = format!("  {:name$}  {:8}  WEIGHT LAST SEEN   SHARE", "HOST", "STATE");
+    let heading = format!("  {:name$}  {:14}  WEIGHT LAST SEEN  CLIENTS", "HOST", "ROLE");
     let from = (board.selected + 1).saturating_sub(room);
     let mut lines = vec![Line::styled(heading, Style::new().add_modifier(Modifier::BOLD))];
     for (number, host) in status.hosts.iter().enumerate().skip(from).take(room) {
         let mark = if number == board.selected { '>' } else { ' ' };
         let shown: String = host.name.chars().take(name).collect();
+        let role = overview::host_role(status, host);
         let heard = status::format_last_seen(host, &status.host);
         let text = format!(
-            "{mark} {shown:name$}  {:8}  {:>6}  {heard:>8}   {}",
-            host_state(&host.state),
+            "{mark} {shown:name$}  {role:14}  {:>6}  {heard:>8}   {}",
             host.weight,
             share(host, status)
         );
-        let mut style = match (host.alive, host.state.as_str()) {
+        let mut style = match (host.alive, role) {
             _ if !board.colours => Style::new(),
             (false, _) => Style::new().fg(Color::Red),
-            (true, "serving") => Style::new(),
+            (true, Role::Active | Role::Standby) => Style::new(),
             (true, _) => Style::new().fg(Color::Yellow),
         };
         if number == board.selected {
@@ -97,15 +92,14 @@ fn rows(board: &Board, room: usize, width: u16) -> Vec<Line<'static>> {
     lines
 }
 
-/// Formats the host's share of the slices across all services.
+/// Formats the host's share of the clients.
 fn share(host: &Host, status: &Status) -> String {
     let part = status.share(host);
     let bar = "#".repeat((part * BAR as f64).round() as usize);
     format!("{:5.1} % {bar}", part * 100.0)
 }
 
-/// Returns the lines below the table: faults (most severe first), then handovers, drained hosts and hosts that are not
-/// serving.
+/// Returns the lines below the table: faults (most severe first), then notes, then which host serves what.
 fn details(board: &Board) -> Vec<Line<'static>> {
     let mut lines = vec![Line::default()];
     let bad = if board.colours { Style::new().fg(Color::Red) } else { Style::new() };
@@ -114,10 +108,12 @@ fn details(board: &Board) -> Vec<Line<'static>> {
         lines.extend(what.map(|what| Line::styled(format!("! {what}"), bad.add_modifier(Modifier::BOLD))));
         lines.push(Line::raw(format!("  -> {}", trouble.remedy)));
     }
-    lines.extend(status::details(&board.status).into_iter().map(Line::raw));
+    lines.extend(status::note_lines(&board.status).into_iter().map(Line::raw));
     if lines.len() == 1 {
-        lines.push(Line::raw("no warnings, no handovers in progress"));
+        lines.push(Line::raw("no warnings"));
     }
+    lines.push(Line::default());
+    lines.extend(status::service_lines(&board.status, false).into_iter().map(Line::raw));
     lines
 }
 
@@ -142,9 +138,9 @@ fn footer(board: &Board) -> Line<'static> {
             Line::raw(format!("New weight of {host}, 0 to 100: {typed}_  (Enter, Esc)"))
         }
         Mode::Watching => match &board.message {
-            Some(said) => {
-                let said = said.lines().next().unwrap_or_default();
-                Line::raw(format!("{said}   (d drain, r resume, w weight, q quit)"))
+            Some(message) => {
+                let message = message.lines().next().unwrap_or_default();
+                Line::raw(format!("{message}   (d drain, r resume, w weight, q quit)"))
             }
             None => Line::raw("up/down select host   d drain   r resume   w weight   q quit"),
         },

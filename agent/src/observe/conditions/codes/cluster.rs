@@ -9,6 +9,14 @@ codes! {
         "Check that the machine and its agent are running. If they are, run `onemac status` there and restore \
          connectivity between the gossip addresses.";
 
+    HOST_LEFT "host-left" ["left"]
+        "A host has stopped and has not come back"
+        "The host's agent was stopped in an orderly way, for example for a reboot, and nobody had drained the host. The \
+         other hosts serve its clients, but the cluster has less redundancy. This is a note after one minute, and a \
+         warning after ten minutes."
+        "Check that the machine has booted and that its agent is running. Remove a host that is gone for good from the \
+         configuration. To avoid this warning during long maintenance, drain the host before you stop it.";
+
     HOST_NEVER_SEEN "host-never-seen" ["never heard"]
         "A configured host has never been seen"
         "The host is listed in the configuration, but no heartbeat has arrived from it since this agent started. The \

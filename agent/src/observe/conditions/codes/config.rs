@@ -22,6 +22,13 @@ codes! {
         "Copy the config file to the remaining hosts and run `onemac reload` on them, or run `onemac apply` on a host \
          that has the new file.";
 
+    CONFIG_FILE_CHANGED "config-file-changed" []
+        "The config file differs from the running configuration"
+        "The config file was edited, damaged or removed after the agent loaded it. Clients are not affected yet. After \
+         the next reboot, the agent would use the changed file, or fail to start if the file is invalid."
+        "Run `onemac check` to validate the file, and `onemac apply` to activate it on all hosts. Otherwise undo the \
+         edit.";
+
     CONFIG_ADVICE "config-advice" []
         "The configuration is valid but risky"
         "The configuration has a gap that can affect clients during a failure, such as a service without a health \

@@ -58,14 +58,14 @@ fn healthy_cluster() {
     assert_eq!(
         lines,
         [
-            "cluster ns-ams  VIP 192.0.2.53 2001:db8::53",
-            "host ns1 (serving)  membership agreed (view 234cd0c7)  lease 624 ms",
+            "OK: clients are assigned to ns1, ns2 and ns3 (no health check)",
+            "cluster ns-ams  VIP 192.0.2.53, 2001:db8::53",
+            "host    ns1  serving 33 % of the clients",
             "",
-            "  HOST  STATE     WEIGHT LAST SEEN   SHARE",
-            "> ns1   serving        1         -    33.4 % #######",
-            "  ns2   serving        1     40 ms    33.3 % #######",
-            "  ns3   serving        1     40 ms    33.3 % #######",
-            "",
+            "  HOST  ROLE            WEIGHT LAST SEEN  CLIENTS",
+            "> ns1   active               1         -    33.4 % #######",
+            "  ns2   active               1     40 ms    33.3 % #######",
+            "  ns3   active               1     40 ms    33.3 % #######",
         ]
     );
 }
@@ -84,7 +84,11 @@ fn one_host_is_down() {
     );
     assert_shows(
         &board,
-        &["  ns2   down           1      12 s     0.0 %", "! host ns2 is down", "-> check that machine"],
+        &[
+            "  ns2   down                 1      12 s     0.0 %",
+            "! host ns2 is down",
+            "-> check that machine",
+        ],
     );
 }
 
@@ -96,46 +100,27 @@ fn one_host_is_draining() {
             s["hosts"][2]["drained"] = json!(["default"]);
             s["hosts"][2]["moving"] = json!(341);
             s["hosts"][2]["connections"] = json!(3);
-            s["services"][0]["unsettled"] = json!(17);
+            s["hosts"][2]["slices"] = json!({});
         }),
         false,
     );
-    assert_shows(
-        &board,
-        &[
-            "ns3   draining",
-            "service default: moving 17 slices",
-            "ns3 is drained (all services)",
-            "ns3: 3 connections left",
-        ],
-    );
+    assert_shows(&board, &["ns3   drained", "ns3 is drained and still has 3 open connections"]);
 }
 
 #[test]
-fn warnings_and_disagreement_are_shown() {
-    for (what, agreed) in [
-        ("host ns2 is down: no heartbeat for 7 s", true),
-        ("ns2 is running with a different configuration", false),
-        ("messages from ns2 fail authentication", true),
-        ("eth0 has received no traffic from any other machine", true),
-    ] {
-        let board = Board::new(
-            status(|s| {
-                s["view"]["agreed"] = json!(agreed);
-                set_warning(s, what, "look there");
-            }),
-            false,
-        );
-        let text = assert_shows(&board, &[what.split(":").next().unwrap_or(what), "look there"]);
-        assert_eq!(text.contains("NOT agreed"), !agreed, "{text}");
-    }
+fn warnings_are_shown_with_their_advice() {
+    let what = "ns2 is running with a different configuration";
+    assert_shows(
+        &Board::new(status(|s| set_warning(s, what, "look there")), false),
+        &["WARNING: ", what, "look there"],
+    );
 }
 
 #[test]
 fn stale_status_is_kept_and_marked() {
     let mut board = Board::new(status(|_| {}), false);
     board.update(Err(Failure::NoAgent("no agent".into())), None);
-    assert_shows(&board, &["NOT RESPONDING", "no agent", "ns3   serving"]);
+    assert_shows(&board, &["NOT RESPONDING", "no agent", "ns3   active"]);
     let rates = Rates { received: 1200.0, accepted: Some(300.0), sent: 70.4, dropped: Some(800.0) };
     board.update(Ok(status(|s| s["device"] = json!("eth0"))), Some(rates));
     let text = assert_shows(&board, &["eth0: 1200 packets/s in, 300 accepted, 70 out, 800 dropped by XDP"]);

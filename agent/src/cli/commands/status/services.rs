@@ -1,0 +1,112 @@
+//! Renders each service with its ports, and each host's role, share and health.
+
+use crate::cli::commands::backend_table;
+use crate::config::setup::DEFAULT_SERVICE;
+use crate::control::messages::{Service, Status};
+use crate::observe::overview::{Standing, active_hosts, group_by, main_services};
+use crate::util::names::{join_abbreviated, join_with_and};
+
+/// With more services than this, those that are in the same state on every host share one table.
+const MAX_SEPARATE_SERVICES: usize = 3;
+/// With more hosts than this, those that are in the same state share one row.
+const MAX_SEPARATE_HOSTS: usize = 8;
+/// Maximum number of services that are listed above one table.
+const MAX_LISTED_SERVICES: usize = 8;
+
+type Row = [String; 4];
+
+/// Returns the lines that say which host serves what. `verbose` turns all grouping off.
+pub fn lines(status: &Status, verbose: bool) -> Vec<String> {
+    let services: Vec<&Service> = main_services(status).collect();
+    let is_grouped = !verbose && services.len() > MAX_SEPARATE_SERVICES;
+    let tables = services.iter().map(|service| {
+        let identity = (!is_grouped).then_some(&service.name);
+        ((identity, &service.mode, rows(status, service, verbose)), *service)
+    });
+    let tables = group_by(tables);
+    let header = ["HOST", "ROLE", "CLIENTS", "HEALTH"].map(String::from);
+    let all_rows = || tables.iter().flat_map(|((.., rows), _)| rows).chain([&header]);
+    let [host, role] = [0, 1].map(|column| all_rows().map(|row| row[column].len()).max().unwrap_or(0));
+    let line = |row: &Row| format!("  {:host$}  {:role$}  {:>7}  {}", row[0], row[1], row[2], row[3]);
+
+    let mut parts: Vec<Vec<String>> = Vec::new();
+    for ((.., rows), services) in &tables {
+        let header = parts.is_empty().then_some(&header);
+        parts.push(
+            [heading(status, services)].into_iter().chain(header.into_iter().chain(rows).map(line)).collect(),
+        );
+    }
+    parts.extend(
+        [remaining_traffic(status), real_servers(status)].into_iter().filter(|lines| !lines.is_empty()),
+    );
+    parts.join(&String::new())
+}
+
+fn heading(status: &Status, services: &[&Service]) -> String {
+    let mode = if services[0].mode == "single" { "active/standby" } else { "active/active" };
+    let describe = |service: &&Service| {
+        let vips: Vec<String> = service.vips.iter().map(ToString::to_string).collect();
+        let vips = if vips.is_empty() { String::new() } else { format!(" on {}", join_abbreviated(&vips)) };
+        match &service.ports[..] {
+            [] if service.name == DEFAULT_SERVICE => format!("{} (all other traffic)", service.name),
+            // An older agent does not list the ports.
+            [] => service.name.clone(),
+            ports => format!("{} ({}{vips})", service.name, join_abbreviated(ports)),
+        }
+    };
+    let mut listed: Vec<String> = services.iter().take(MAX_LISTED_SERVICES).map(describe).collect();
+    if services.len() > MAX_LISTED_SERVICES {
+        listed.truncate(MAX_SEPARATE_SERVICES);
+        listed.push(format!("and {} others", services.len() - listed.len()));
+    }
+    match services {
+        _ if status.services.len() == 1 && services[0].name == DEFAULT_SERVICE => {
+            format!("all ports: {mode}")
+        }
+        [_] => format!("service {}: {mode}", listed[0]),
+        _ => format!("services {}: {mode}", listed.join(", ")),
+    }
+}
+
+fn rows(status: &Status, service: &Service, verbose: bool) -> Vec<Row> {
+    let is_grouped = !verbose && status.hosts.len() > MAX_SEPARATE_HOSTS;
+    let standings = status.hosts.iter().filter_map(|host| {
+        let identity = (!is_grouped || host.name == status.host).then_some(&host.name);
+        Some(((identity, Standing::of(status, service, host)?), host.name.as_str()))
+    });
+    let row = |((_, standing), hosts): ((_, Standing), Vec<&str>)| {
+        let names = match hosts[..] {
+            [host] if host == status.host => format!("{host} (this host)"),
+            _ => join_abbreviated(&hosts),
+        };
+        let remark = standing.remark.as_ref().map(|remark| format!("; {remark}")).unwrap_or_default();
+        let share = if standing.percent > 0 { format!("{} %", standing.percent) } else { "-".into() };
+        [names, standing.role.to_string(), share, format!("{}{remark}", standing.health())]
+    };
+    group_by(standings).into_iter().map(row).collect()
+}
+
+/// Says where the traffic goes that the tables do not cover.
+fn remaining_traffic(status: &Status) -> Vec<String> {
+    let off: Vec<&String> = status.services.iter().filter(|it| it.mode == "off").map(|it| &it.name).collect();
+    let off = (!off.is_empty()).then(|| format!("Disabled with `mode: off`: {}.", join_with_and(&off)));
+    let rest = status.services.iter().find(|service| service.incidental && service.mode != "off");
+    let rest = rest.map(|service| active_hosts(status, service)).filter(|hosts| !hosts.is_empty());
+    let rest = rest.map(|hosts| {
+        format!("Ping and all other ports go to {}, without a health check.", join_with_and(&hosts))
+    });
+    rest.into_iter().chain(off).collect()
+}
+
+/// Renders the table of real servers for services in director mode.
+fn real_servers(status: &Status) -> Vec<String> {
+    let forwarded: Vec<_> = status.services.iter().filter(|service| !service.backends.is_empty()).collect();
+    if forwarded.is_empty() {
+        return Vec::new();
+    }
+    let engines = forwarded
+        .iter()
+        .filter_map(|it| Some(format!("  {} is forwarded by {}", it.name, it.forwarded_by.as_ref()?)));
+    let table = backend_table::table(&forwarded);
+    ["real servers"].into_iter().chain(table.lines()).map(str::to_owned).chain(engines).collect()
+}

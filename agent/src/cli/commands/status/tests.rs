@@ -1,0 +1,227 @@
+//! Tests of the rendered status in the situations that an operator is likely to see.
+
+use super::*;
+use crate::control::messages::{CheckState, Exclusion, Host, Service, example};
+use crate::observe::conditions::{ClientFault, Condition, Failover, ProbeFault};
+
+/// Returns the status of hosts a and b, which share `dns` and an incidental `default`.
+fn healthy() -> Status {
+    let mut status = example();
+    let rest =
+        Service { name: "default".into(), ports: Vec::new(), incidental: true, ..status.services[0].clone() };
+    status.services.push(rest);
+    for host in &mut status.hosts {
+        host.slices.insert("default".into(), 512);
+    }
+    status
+}
+
+/// Moves all clients of `dns` off a host.
+fn exclude(status: &mut Status, host: usize, why: Exclusion, check: CheckState) {
+    status.hosts[host].slices.insert("dns".into(), 0);
+    status.hosts[1 - host].slices.insert("dns".into(), 1024);
+    let standing = status.hosts[host].services.get_mut("dns").unwrap();
+    (standing.excluded, standing.check) = (Some(why), Some(check));
+}
+
+fn lose_b(status: &mut Status, state: &str) {
+    exclude(status, 1, Exclusion::Absent, CheckState::Passing);
+    let heard_ms = (state != "unknown").then_some(9000);
+    status.hosts[1] =
+        Host { state: state.into(), alive: false, heard_ms, slices: [].into(), ..status.hosts[1].clone() };
+}
+
+fn unhealthy(service: &str, host: &str, reason: &str, failover: Failover) -> Warning {
+    Condition::ServiceUnhealthy {
+        service: service.into(),
+        host: host.into(),
+        reason: reason.into(),
+        failover,
+    }
+    .into()
+}
+
+fn set_checks(status: &mut Status, check: CheckState) {
+    status.hosts.iter_mut().flat_map(|host| host.services.values_mut()).for_each(|it| it.check = Some(check));
+}
+
+fn verdict(change: impl FnOnce(&mut Status)) -> String {
+    let mut status = healthy();
+    change(&mut status);
+    text(&status, None, false).lines().next().unwrap().into()
+}
+
+#[test]
+fn healthy_cluster_shows_no_internals() {
+    let expected = "\
+OK: clients are served by a and b
+
+cluster c  VIP 192.0.2.53
+host    a  serving 50 % of the clients of dns
+
+service dns (53/udp): active/active
+  HOST           ROLE    CLIENTS  HEALTH
+  a (this host)  active     50 %  healthy
+  b              active     50 %  healthy
+
+Ping and all other ports go to a and b, without a health check.
+
+No action is needed.
+";
+    assert_eq!(text(&healthy(), None, false), expected);
+    let verbose = text(&healthy(), None, true);
+    assert!(["view 1234", "700 ms", "dns 512"].iter().all(|detail| verbose.contains(detail)), "{verbose}");
+}
+
+#[test]
+fn verdict_names_the_hosts_and_the_cause() {
+    let failed_check = |status: &mut Status| {
+        exclude(status, 1, Exclusion::Check, CheckState::Failing);
+        status.warnings.push(unhealthy("dns", "b", "refused", Failover::Moved));
+    };
+    assert_eq!(verdict(failed_check), "WARNING: clients are served by a; dns is unhealthy on b");
+    assert_eq!(verdict(|status| lose_b(status, "left")), "OK: clients are served by a; b is stopped");
+    let drain = |status: &mut Status| {
+        exclude(status, 1, Exclusion::Drained, CheckState::Passing);
+        status.hosts[1].drained = vec!["dns".into()];
+    };
+    assert_eq!(verdict(drain), "OK: clients are served by a; b is drained");
+}
+
+#[test]
+fn verdict_claims_service_only_with_evidence() {
+    let unproven: [(fn(&mut Status), &str); 8] = [
+        (|s| set_checks(s, CheckState::Unchecked), "OK: clients are assigned to a and b (no health check)"),
+        (|s| lose_b(s, "unknown"), "clients are assigned to a; b was never seen"),
+        (|s| set_checks(s, CheckState::Failing), "CRITICAL: no healthy host is serving dns"),
+        (|s| s.hosts[1].slices.clear(), "CRITICAL: some clients of dns have no host"),
+        (|s| s.hosts.iter_mut().for_each(|host| host.slices.clear()), "CRITICAL: no host is serving dns"),
+        (
+            |s| s.warnings.push(Condition::Probe(ProbeFault::NoHostReached).into()),
+            "CRITICAL: clients may be failing",
+        ),
+        (
+            |s| s.warnings.push(Condition::from(ClientFault::InboundLoss).into()),
+            "CRITICAL: clients may be failing",
+        ),
+        (|s| s.warnings.push(Warning::example("a fault of a later release", "")), "but some may be failing"),
+    ];
+    for (change, expected) in unproven {
+        let verdict = verdict(change);
+        assert!(verdict.contains(expected) && !verdict.contains("are served"), "{verdict}");
+    }
+}
+
+#[test]
+fn isolated_host_does_not_claim_an_outage() {
+    let isolate = |status: &mut Status| {
+        lose_b(status, "gone");
+        status.state = "joining".into();
+        status.hosts[0].slices.clear();
+    };
+    assert!(verdict(isolate).starts_with("UNKNOWN: a is not serving"), "{}", verdict(isolate));
+}
+
+#[test]
+fn standby_is_called_a_standby() {
+    let mut status = healthy();
+    status.services[0].mode = "single".into();
+    exclude(&mut status, 0, Exclusion::Standby, CheckState::Passing);
+    let text = text(&status, None, false);
+    for line in [
+        "host    a  serving as a standby for dns",
+        "  a (this host)  standby        -  healthy",
+        "No action is needed.",
+    ] {
+        assert!(text.lines().any(|it| it == line), "{line} is missing in\n{text}");
+    }
+    assert!(text.starts_with("OK: clients are served by b\n"), "{text}");
+}
+
+/// The guide to ECMP announces a route while a line matches `^host +[^ ]+ +serving `.
+#[test]
+fn exactly_one_line_starts_with_host() {
+    for state in ["joining", "serving", "draining", "leaving", "left"] {
+        let mut status = healthy();
+        exclude(&mut status, 0, Exclusion::Check, CheckState::Failing);
+        (status.state, status.hosts[0].state) = (state.into(), state.into());
+        (status.hosts[1].name, status.hosts[1].drained) = ("host".into(), vec!["dns".into()]);
+        status.warnings.push(Warning::example("a\nhost b serving x", "host ".repeat(40)));
+        for (screen, verbose) in
+            [(None, false), (None, true), (Screen::new(40, 8), false), (Screen::new(40, 99), true)]
+        {
+            let text = text(&status, screen, verbose);
+            let lines: Vec<&str> = text.lines().filter(|line| line.starts_with("host ")).collect();
+            assert!(lines.len() == 1 && lines[0].starts_with("host    a  "), "{text}");
+            assert_eq!(lines[0].starts_with("host    a  serving "), state == "serving", "{text}");
+        }
+    }
+}
+
+#[test]
+fn share_leaves_out_the_incidental_service() {
+    let mut status = healthy();
+    exclude(&mut status, 1, Exclusion::Check, CheckState::Failing);
+    assert_eq!([0, 1].map(|host| status.share(&status.hosts[host])), [1.0, 0.0]);
+}
+
+#[test]
+fn serial_console_gets_the_whole_status() {
+    assert_eq!(text(&healthy(), Screen::new(0, 0), false), text(&healthy(), None, false));
+}
+
+#[test]
+fn local_hold_down_is_shown() {
+    let mut status = healthy();
+    exclude(&mut status, 0, Exclusion::Check, CheckState::Failing);
+    status.services[0].held_down_s = Some(2);
+    assert!(text(&status, None, false).contains("unhealthy; held down for another 2 s"));
+}
+
+/// Returns a status with 64 services that are unhealthy on every host, with errors that differ only in the port.
+fn all_unhealthy() -> Status {
+    let mut status = example();
+    set_checks(&mut status, CheckState::Failing);
+    let service = status.services.remove(0);
+    for number in 0..64 {
+        let name = format!("service-{number:02}");
+        status.services.push(Service { name: name.clone(), ..service.clone() });
+        for host in &mut status.hosts {
+            host.slices.insert(name.clone(), 512);
+            host.services.insert(name.clone(), host.services["dns"].clone());
+            let reason = format!("192.0.2.53:{}/tcp: connection refused", 8000 + number);
+            status.warnings.push(unhealthy(&name, &host.name, &reason, Failover::NoHealthyHost));
+        }
+    }
+    status
+}
+
+#[test]
+fn many_services_in_the_same_state_are_summarised() {
+    let text = text(&all_unhealthy(), Screen::new(80, 24), false);
+    assert!(text.lines().count() < 20 && !text.contains("more lines"), "{text}");
+    assert!(
+        text.contains("! services service-00, service-01, service-02 and 61 others are unhealthy on a,"),
+        "{text}"
+    );
+    assert_eq!(text.matches("refused").count(), 1, "each fact once:\n{text}");
+}
+
+#[test]
+fn truncated_output_keeps_the_failed_host_and_the_most_severe_fault() {
+    let mut status = all_unhealthy();
+    let host = status.hosts[0].clone();
+    status.hosts = (0..60).map(|n| Host { name: format!("h{n}"), ..host.clone() }).collect();
+    (status.hosts[50].state, status.hosts[50].slices) = ("gone".into(), [].into());
+    for n in 0..40 {
+        status.warnings.insert(0, Warning::example(format!("fault {n}"), format!("remedy {n}")));
+    }
+    let short = text(&status, Screen::new(80, 24), false);
+    let rows: usize = short.lines().map(|line| line.len().div_ceil(80).max(1)).sum();
+    assert!(rows < 24, "{rows} rows:\n{short}");
+    for words in ["  h50 ", " down ", "h0, h1, h2 and 56 others", "-> no host is healthy", "more lines; "] {
+        assert!(short.contains(words), "{words} is missing in\n{short}");
+    }
+    let whole = text(&status, Screen::new(80, 24), true);
+    assert!(["fault 39", "h59", "service service-63"].iter().all(|words| whole.contains(words)), "{whole}");
+}

@@ -1,0 +1,68 @@
+//! Compares the config file on disk with the configuration that the agent is running.
+//!
+//! Commands do this rather than the agent, whose event loop must not wait for a disk.
+
+use std::path::Path;
+
+use onemac_config::ClusterConfig;
+use onemac_decisions::configs::{describe, needs_restart};
+
+use crate::config::setup;
+use crate::control::client;
+use crate::control::messages::{Status, Warning};
+use crate::daemon::run_files;
+use crate::observe::conditions::{Condition, FileChange};
+use crate::util::error::Result;
+
+/// Returns the configuration of the agent that uses this run directory.
+pub async fn active_config(run_dir: &Path) -> Result<ClusterConfig> {
+    match client::get::<String>(run_dir, "/config").await {
+        Ok(text) => onemac_config::parse("the active configuration", &text)
+            .map_err(|why| failed!("{why}\nThe agent may run a newer release than this binary.")),
+        // Agents up to release 0.3.0 only leave a copy in the run directory.
+        Err(error) => run_files::active_config(run_dir).ok_or_else(|| {
+            failed!("cannot get the active configuration from the agent; if you have upgraded, run `onemac restart`. {error}")
+        }),
+    }
+}
+
+/// Returns a note if the agent's config file has changed since the agent loaded it.
+pub async fn note(run_dir: &Path, status: &Status) -> Option<Warning> {
+    // The file of a pending configuration is expected to differ, and has a warning of its own.
+    if status.staged.is_some() {
+        return None;
+    }
+    let (file, active) = (&status.process.config, active_config(run_dir).await.ok()?);
+    let change = compare(&active, setup::load_config(file).ok().as_ref(), &status.host)?;
+    Some(Condition::ConfigFileChanged { file: file.display().to_string(), change }.into())
+}
+
+/// Compares the settings, so that comments and layout do not count. `on_disk` is `None` if the file cannot be loaded.
+fn compare(active: &ClusterConfig, on_disk: Option<&ClusterConfig>, me: &str) -> Option<FileChange> {
+    let Some(on_disk) = on_disk else { return Some(FileChange::Unusable) };
+    (on_disk.to_yaml() != active.to_yaml()).then(|| match needs_restart(active, on_disk, me).is_empty() {
+        true => FileChange::Reloadable(describe(active, on_disk)),
+        false => FileChange::NeedsRestart,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_changed_settings_count() {
+        let config = |more: &str| {
+            let text = "cluster: c\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }]";
+            onemac_config::parse("", &format!("{text}\n{more}")).unwrap()
+        };
+        let change = |more| compare(&config(""), Some(&config(more)), "a");
+        assert_eq!(change("# a comment\nslices: 1024"), None);
+        assert_eq!(
+            change("services: [{ name: web, ports: [80] }]"),
+            Some(FileChange::Reloadable(vec!["added services: web".into()]))
+        );
+        assert_eq!(change("slices: 256"), Some(FileChange::NeedsRestart));
+        assert_eq!(compare(&config(""), None, "a"), Some(FileChange::Unusable));
+    }
+}

@@ -1,0 +1,277 @@
+//! Puts the status into the operator's terms. `onemac status`, `onemac top`, the web page and the log all use these.
+
+mod verdict;
+
+use std::fmt;
+
+use onemac_config::{ClusterConfig, Mode};
+
+pub use self::verdict::{Level, Verdict};
+use crate::config::setup::DEFAULT_SERVICE;
+use crate::control::messages::{CheckState, Exclusion, Host, Service, Status};
+use crate::util::names::{format_age, join_with_and, pluralize};
+
+/// What a host is doing for a service. When a host has several roles, the first in this order describes it best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    Active,
+    Standby,
+    /// The host is running, but a fault keeps clients away from it.
+    OutOfService,
+    Joining,
+    Drained,
+    WeightZero,
+    Leaving,
+    Stopped,
+    /// The host sends heartbeats, but reports that it has lost its network.
+    Isolated,
+    Down,
+    NeverSeen,
+    /// The configuration gives the host no service, as for a witness.
+    Unused,
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Active => "active",
+            Self::Standby => "standby",
+            Self::OutOfService => "out of service",
+            Self::Joining => "joining",
+            Self::Drained => "drained",
+            Self::WeightZero => "weight 0",
+            Self::Leaving => "leaving",
+            Self::Stopped => "stopped",
+            Self::Isolated => "isolated",
+            Self::Down => "down",
+            Self::NeverSeen => "never seen",
+            Self::Unused => "no services",
+        })
+    }
+}
+
+/// The state of a service on one host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Standing {
+    pub role: Role,
+    /// The host's share of the service's clients.
+    pub percent: u32,
+    /// The result of the health check, or `None` if the host is not running.
+    pub check: Option<CheckState>,
+    /// An explanation that neither the role nor a warning gives.
+    pub remark: Option<String>,
+}
+
+impl Standing {
+    /// Returns the state of a service on a host, or `None` if the configuration does not let the host serve it.
+    pub fn of(status: &Status, service: &Service, host: &Host) -> Option<Self> {
+        let state = host.services.get(&service.name);
+        let excluded = state.and_then(|state| state.excluded);
+        if service.mode == "off" || matches!(excluded, Some(Exclusion::NotListed | Exclusion::Off)) {
+            return None;
+        }
+        // An older agent does not say whether a healthy service has a check.
+        let fallback =
+            if state.is_none_or(|it| it.healthy) { CheckState::Unchecked } else { CheckState::Failing };
+        let check = state.and_then(|state| state.check).unwrap_or(fallback);
+        let slices = host.slices.get(&service.name).copied().unwrap_or(0);
+        let role = match (presence(status, host), excluded, check) {
+            _ if slices > 0 => Role::Active,
+            (Some(role), ..) => role,
+            _ if host.drained.contains(&service.name) => Role::Drained,
+            (_, Some(Exclusion::WeightZero), _) => Role::WeightZero,
+            (_, Some(Exclusion::Absent | Exclusion::NoDelivery), _) | (.., CheckState::Failing) => {
+                Role::OutOfService
+            }
+            (_, Some(Exclusion::LinkedService), _) => Role::OutOfService,
+            (.., CheckState::Pending) => Role::Joining,
+            _ if service.mode == "single" => Role::Standby,
+            _ => Role::Active,
+        };
+        let needs_reason = match excluded {
+            Some(Exclusion::Check) => !matches!(check, CheckState::Failing | CheckState::Pending),
+            _ => role == Role::OutOfService && check != CheckState::Failing,
+        };
+        let held_down = service.held_down_s.filter(|_| host.name == status.host && slices == 0);
+        let remark = match held_down {
+            Some(seconds) if check == CheckState::Failing => {
+                Some(format!("held down for another {seconds} s"))
+            }
+            Some(seconds) => Some(format!("`preempt_delay` expires in {seconds} s")),
+            None => state.and_then(|state| state.why.clone()).filter(|_| needs_reason && host.alive),
+        };
+        Some(Standing {
+            role,
+            percent: percent(slices, status.slices),
+            check: host.alive.then_some(check),
+            remark,
+        })
+    }
+
+    pub fn health(&self) -> &'static str {
+        match self.check {
+            Some(CheckState::Passing) => "healthy",
+            Some(CheckState::Failing) => "unhealthy",
+            Some(CheckState::Pending) => "not checked yet",
+            Some(CheckState::NotPrimary) => "not the primary",
+            Some(CheckState::Unchecked) => "no health check",
+            None => "-",
+        }
+    }
+}
+
+/// Returns the role of a host that is not a serving member of the cluster.
+fn presence(status: &Status, host: &Host) -> Option<Role> {
+    match host.state.as_str() {
+        "gone" if host.heard_ms.is_some_and(|ms| ms < status.expiry_ms) => Some(Role::Isolated),
+        "gone" => Some(Role::Down),
+        "unknown" => Some(Role::NeverSeen),
+        "left" => Some(Role::Stopped),
+        "leaving" => Some(Role::Leaving),
+        "joining" => Some(Role::Joining),
+        _ => None,
+    }
+}
+
+/// Returns the role that describes a host across all services.
+pub fn host_role(status: &Status, host: &Host) -> Role {
+    let roles = main_services(status).filter_map(|service| Some(Standing::of(status, service, host)?.role));
+    roles.min().or(presence(status, host)).unwrap_or(Role::Unused)
+}
+
+/// Returns the services that are meant to have clients.
+pub fn main_services(status: &Status) -> impl Iterator<Item = &Service> {
+    status.services.iter().filter(|service| service.mode != "off" && !service.incidental)
+}
+
+/// Returns the names of the hosts that accept new clients of a service.
+pub fn active_hosts<'a>(status: &'a Status, service: &Service) -> Vec<&'a str> {
+    let is_active = |host: &&Host| host.slices.get(&service.name).is_some_and(|slices| *slices > 0);
+    status.hosts.iter().filter(is_active).map(|host| host.name.as_str()).collect()
+}
+
+/// Returns whether a service is a `default` that merely takes what the other services leave. It is not if the operator
+/// checks it, has hooks for it, or routes traffic through it.
+pub fn is_incidental(config: &ClusterConfig, service: &str) -> bool {
+    let is_watched = |it: &onemac_config::Service| {
+        !it.check.is_empty() || !it.track_interfaces.is_empty() || !it.role_hooks.is_empty()
+    };
+    service == DEFAULT_SERVICE
+        && !config.router
+        && !config.service(service).is_some_and(is_watched)
+        && config.services.iter().any(|other| other.name != service && other.mode != Mode::Off)
+}
+
+/// Converts a number of slices to a percentage, which is 0 or 100 only if that is exact.
+pub fn percent(slices: u32, total: u32) -> u32 {
+    match slices {
+        0 => 0,
+        _ if slices >= total => 100,
+        _ => ((slices * 100 + total / 2) / total).clamp(1, 99),
+    }
+}
+
+/// Returns "the clients of web". If `default` is the only one of `service_count` services, it needs no name.
+pub fn clients_of(services: &[&str], service_count: usize) -> String {
+    match (services, service_count) {
+        ([DEFAULT_SERVICE], 1) => "the clients".into(),
+        _ => format!("the clients of {}", join_with_and(services)),
+    }
+}
+
+/// Groups values by their key, in the order in which the keys first appear.
+pub fn group_by<K: PartialEq, V>(pairs: impl IntoIterator<Item = (K, V)>) -> Vec<(K, Vec<V>)> {
+    let mut groups: Vec<(K, Vec<V>)> = Vec::new();
+    for (key, value) in pairs {
+        match groups.iter_mut().find(|(known, _)| *known == key) {
+            Some((_, values)) => values.push(value),
+            None => groups.push((key, vec![value])),
+        }
+    }
+    groups
+}
+
+/// Describes what the local host is doing. The text starts with `serving ` exactly if that is the host's state, because
+/// scripts control BGP announcements with it.
+pub fn local_activity(status: &Status) -> String {
+    let me = status.hosts.iter().find(|host| host.name == status.host);
+    let Some(me) = me.filter(|_| status.state == "serving") else {
+        return match status.state.as_str() {
+            "draining" => "drained".into(),
+            "joining" => "joining, not serving clients".into(),
+            "serving" => "serving (removed from the configuration)".into(),
+            state => state.into(),
+        };
+    };
+    let standings =
+        main_services(status).filter_map(|service| Some((service, Standing::of(status, service, me)?)));
+    let duties = standings.filter(|(_, it)| matches!(it.role, Role::Active | Role::Standby));
+    let duties = group_by(
+        duties.map(|(service, it)| ((it.role, service.mode == "single", it.percent), &*service.name)),
+    );
+    let phrase = |((role, is_single, percent), services): &((Role, bool, u32), Vec<&str>)| {
+        let of = if status.services.len() == 1 {
+            String::new()
+        } else {
+            format!(" for {}", join_with_and(services))
+        };
+        match role {
+            Role::Standby => format!("as a standby{of}"),
+            _ if *is_single => format!("as the active host{of}"),
+            _ => format!("{percent} % of {}", clients_of(services, status.services.len())),
+        }
+    };
+    match &duties[..] {
+        [] => format!("serving no clients ({})", host_role(status, me)),
+        [_] | [_, _] => format!("serving {}", duties.iter().map(phrase).collect::<Vec<_>>().join(", and ")),
+        _ => {
+            let count: usize =
+                duties.iter().filter(|((role, ..), _)| *role == Role::Active).map(|(_, it)| it.len()).sum();
+            format!("serving clients of {}", pluralize(count as u64, "service"))
+        }
+    }
+}
+
+/// Something that an operator has done or is waiting for. It is not a fault, so it has no code.
+pub struct Info {
+    pub what: String,
+    pub advice: Option<String>,
+}
+
+/// Describes the drained hosts, and the connections that remain on hosts whose clients have moved.
+pub fn infos(status: &Status) -> Vec<Info> {
+    let connections = |host: &Host| {
+        let oldest = if host.oldest_s > 0 {
+            format!(" (oldest: {})", format_age(host.oldest_s.into()))
+        } else {
+            String::new()
+        };
+        format!("{}{oldest}", pluralize(host.connections, "open connection"))
+    };
+    let info = |host: &Host| {
+        let name = &host.name;
+        if host.drained.is_empty() {
+            let what =
+                format!("{name} still has {} of clients that have moved to other hosts", connections(host));
+            return (host.connections > 0).then_some(Info { what, advice: None });
+        }
+        let mut what = format!("{name} is drained");
+        if host.drained.len() < status.services.len() {
+            what += &format!(" for {}", join_with_and(&host.drained));
+        }
+        if *name == status.host {
+            let persists = status.services.iter().filter(|it| it.drained).all(|it| it.persistent_drain);
+            what += if persists { ", even after a reboot," } else { " until it is resumed or rebooted," };
+        }
+        what += &match host.connections {
+            _ if !host.alive => " and its agent is not running".into(),
+            0 if host.still_relaying => " but still relays traffic that the router sends to it".into(),
+            0 => " and has no connections left".into(),
+            _ => format!(" and still has {}", connections(host)),
+        };
+        let first = if host.alive { "" } else { "start it and " };
+        let advice = format!("to put it back in service, {first}run `onemac resume --host {name}`");
+        Some(Info { what, advice: Some(advice) })
+    };
+    status.hosts.iter().filter_map(info).collect()
+}

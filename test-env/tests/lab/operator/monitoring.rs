@@ -1,0 +1,78 @@
+//! Tests what the status tells an unprivileged user, and what it says about an edited config file.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use onemac_test_env::{Host, Lab, Plan};
+
+use super::{ensure_output, wait_for};
+
+/// Runs a command as the user nobody, and returns its exit code and output.
+fn as_nobody(host: &Host, arguments: &[&str]) -> Result<(Option<i32>, String)> {
+    // That user may be unable to enter the directories above the binary and the run directory.
+    let script = r#"exec 3<"$1" && cd "$2" && shift 2 &&
+        exec setpriv --reuid 65534 --regid 65534 --clear-groups /proc/self/fd/3 "$@" --run-dir . 2>&1"#;
+    let mut command = Command::new("sh");
+    let output = command
+        .args(["-c", script, "sh"])
+        .arg(host.binary_path()?)
+        .arg(host.run_dir())
+        .args(arguments)
+        .output()?;
+    Ok((output.status.code(), String::from_utf8(output.stdout)?))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn unprivileged_user_can_check_but_not_read_errors_or_change_anything() -> Result<()> {
+    let mut plan = Plan::hosts(1).lease("3s");
+    plan.config.more =
+        "services:\n  - { name: db, ports: [5], all_failed: silent, check: { type: exec, timeout: 1s, \
+                        command: [/bin/sh, -c, 'echo hunter2; exit 1'] } }\n"
+            .into();
+    let lab = Lab::build(&plan)?;
+    lab.start_agents()?;
+    let host = lab.host(1);
+    let check_db = ["status", "--check", "--service", "db"];
+    wait_for(&lab, "root to see the error", || Ok(host.onemac(&check_db)?.stdout.contains("hunter2")))?;
+    fs::set_permissions(host.run_dir(), Permissions::from_mode(0o755))?;
+    for (arguments, code, words) in [
+        (&check_db[..], 1, "h1 does not serve db: unhealthy"),
+        (&["status", "--check"], 0, "h1 serves default"),
+        (&["status", "--check", "--service", "mail"], 2, "unknown service"),
+        (&["status", "--json"], 1, "permission denied"),
+        (&["drain"], 1, "permission denied"),
+    ] {
+        wait_for(&lab, words, || {
+            let (found, text) = as_nobody(host, arguments)?;
+            ensure!(
+                found == Some(code) && text.contains(words) && !text.contains("hunter2"),
+                "{found:?} {text}"
+            );
+            Ok(true)
+        })?;
+    }
+    host.kill_agent();
+    let (code, text) = as_nobody(host, &["status", "--check"])?;
+    ensure!(code == Some(3), "{text}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn status_notes_an_edited_config_file() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(1).lease("3s"))?;
+    let (host, code) = (lab.host(1), "[config-file-changed]");
+    ensure!(!ensure_output(host, 0, &["status"], &[])?.contains(code));
+    fs::write(host.config_path(), "vips: [")?;
+    ensure_output(host, 0, &["status"], &[code, "missing or invalid"])?;
+    let mut edited = lab.config().clone();
+    edited.hosts[0].weight = 3;
+    host.write_config(&edited)?;
+    ensure_output(host, 0, &["status"], &[code, "h1 from 1 to 3"])?;
+    ensure_output(host, 0, &["reload", "--wait"], &[])?;
+    ensure!(!ensure_output(host, 0, &["status"], &[])?.contains(code));
+    Ok(())
+}

@@ -1,0 +1,99 @@
+//! Tests how long a stopping agent waits, and which drains outlast a reboot.
+
+use std::fs;
+use std::net::{Ipv4Addr, TcpStream};
+
+use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
+use onemac_test_env::dns::Prober;
+use onemac_test_env::{Host, Lab, Plan, owned_slices};
+
+use super::{PATIENCE, connect, echo, ensure_output, owner, row, wait_for};
+
+const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 77);
+
+fn start(timing: &str) -> Result<Lab> {
+    let mut plan = Plan::hosts(2);
+    plan.config.more += &format!("timing: {{ lease: 3s, {timing} }}\n");
+    let lab = Lab::start(&plan)?;
+    lab.start_echo_servers()?;
+    Ok(lab)
+}
+
+/// Opens an idle connection and sends SIGTERM to its host. Returns that host, the other one and the connection.
+fn stop_with_idle_connection(lab: &Lab) -> Result<(&Host, &Host, TcpStream)> {
+    let name = owner(lab, CLIENT.into())?;
+    let (host, other) = (lab.host_named(&name)?, lab.host(if name == "h1" { 2 } else { 1 }));
+    let mut stream = connect(lab, CLIENT)?;
+    echo(&mut stream)?;
+    host.signal_agent(Signal::SIGTERM)?;
+    wait_for(lab, "the wait to be logged", || {
+        Ok(host.agent_log(20).contains("for 1 open connection to close; to stop now, run `kill "))
+    })?;
+    Ok((host, other, stream))
+}
+
+fn ensure_left_in_order(lab: &Lab, host: &Host, other: &Host) -> Result<()> {
+    ensure!(host.wait_agent_exit(PATIENCE)?.success(), "{}", host.agent_log(20));
+    wait_for(lab, "an orderly departure", || Ok(row(&other.status()?, &host.name())?["state"] == "left"))?;
+    Prober::new(lab.clients(), 20, 20).udp()?.ensure_answered_once("after the stop")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn stop_timeout_ends_the_wait_for_an_idle_connection() -> Result<()> {
+    let lab = start("stop_timeout: 8s")?;
+    let (host, other, mut stream) = stop_with_idle_connection(&lab)?;
+    echo(&mut stream)?;
+    ensure_left_in_order(&lab, host, other)?;
+    ensure!(host.agent_log(20).contains("gave up 1 open connection"), "{}", host.agent_log(20));
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn second_signal_ends_the_wait() -> Result<()> {
+    let lab = start("stop_timeout: 1h")?;
+    let (host, other, _stream) = stop_with_idle_connection(&lab)?;
+    // Two signals in quick succession count as one.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    host.signal_agent(Signal::SIGTERM)?;
+    ensure_left_in_order(&lab, host, other)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn only_a_persistent_drain_outlasts_a_reboot() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
+    let (here, there) = (lab.host(1), lab.host(2));
+    let reboot_into = |state: &str, slices: u64| {
+        ensure!(there.stop_agent()?.success());
+        fs::remove_dir_all(there.run_dir())?;
+        there.start_agent()?;
+        wait_for(&lab, state, || {
+            let status = there.status()?;
+            Ok(status["state"] == state
+                && status["view"]["agreed"] == true
+                && owned_slices(&status)? == slices)
+        })
+    };
+    let file = there.config_path().with_extension("yaml.drain.json");
+    fs::create_dir(&file)?;
+    ensure_output(
+        here,
+        1,
+        &["drain", "--host", "h2", "--persist"],
+        &["a reboot will undo this", "drain.json"],
+    )?;
+    fs::remove_dir(&file)?;
+    reboot_into("serving", 512)?;
+
+    ensure_output(here, 0, &["drain", "--host", "h2", "--persist"], &["across a reboot"])?;
+    ensure!(file.exists(), "the reply came before the file was written");
+    reboot_into("draining", 0)?;
+    ensure_output(there, 0, &["status"], &["h2 is drained, even after a reboot"])?;
+    ensure_output(here, 0, &["resume", "--host", "h2"], &[])?;
+    ensure!(!file.exists());
+    ensure_output(here, 0, &["drain", "--host", "h2"], &[])?;
+    reboot_into("serving", 512)
+}
