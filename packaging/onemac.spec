@@ -4,6 +4,8 @@ Version:        %{upstream}
 Release:        1
 Summary:        Highly available virtual IP with every server active
 License:        GPL-3.0-or-later
+# Checks and hooks are started with setpriv.
+Requires:       /usr/bin/setpriv
 Recommends:     nftables
 
 # The binary is already stripped, and may be for another architecture.
@@ -38,6 +40,8 @@ if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
     systemctl disable --now onemac.service || :
     systemctl stop 'onemac@*.service' || :
     for dir in /run/onemac /run/onemac@*; do
+        # An agent that still responds was not started by these units, and may be in a container.
+        [ -d "$dir" ] && ! onemac status --run-dir "$dir" >/dev/null 2>&1 || continue
         onemac clean --run-dir "$dir" >/dev/null 2>&1 || :
     done
 fi
@@ -52,6 +56,7 @@ fi
 /usr/lib/systemd/system/onemac*
 /usr/lib/systemd/network/05-onemac.network
 /usr/lib/NetworkManager/conf.d/onemac.conf
+/usr/share/onemac
 /usr/share/bash-completion/completions/onemac
 /usr/share/fish/vendor_completions.d/onemac.fish
 /usr/share/zsh/site-functions/_onemac
