@@ -1,6 +1,16 @@
 # shellcheck shell=bash
 # Makes the release's files from its Debian package. Source it from the root of the checkout, after portable.sh.
 
+# split_symbols BINARY CPU STRIPPED-BINARY TREE
+# Puts the debug symbols where Rust's backtraces and gdb look for them, and writes the binary without them.
+split_symbols() {
+    local objcopy=$2-linux-gnu-objcopy symbols=$4/usr/lib/debug/usr/sbin/onemac.debug
+    mkdir -p "${symbols%/*}"
+    "$objcopy" --only-keep-debug "$1" "$symbols"
+    chmod 644 "$symbols"
+    "$objcopy" --strip-all --add-gnu-debuglink="$symbols" "$1" "$3"
+}
+
 # make_tree DEB BUNDLED-ROOT TREE
 # Unpacks the package, and rearranges it for other distributions.
 make_tree() {
@@ -52,6 +62,7 @@ make_image() {
     local podman=(podman --root "$1.storage" --runroot "$1.run" --storage-driver vfs --cgroup-manager cgroupfs --events-backend none)
     "${podman[@]}" build --quiet --pull=never --arch "$3" --tag "localhost/onemac:$2" --file packaging/Containerfile "$1" >/dev/null
     "${podman[@]}" save --quiet --format oci-archive --output "$4" "localhost/onemac:$2"
+    packaging/docker_manifest.py "$4" "localhost/onemac:$2"
 }
 
 # make_source DEBS-DIRECTORY DIRECTORY
