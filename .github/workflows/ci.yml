@@ -53,10 +53,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: sudo apt-get update && xargs sudo apt-get install -y <<<"$BUILD_PACKAGES"
-      - run: |
-          version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-          rustup toolchain install --profile minimal "$version"
-          cargo "+$version" check --workspace --all-targets --locked
+      - run: test-env/minimum-rust
 
   lint:
     name: Scripts, dependencies and advisories
