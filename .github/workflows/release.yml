@@ -1,0 +1,75 @@
+# The steps of docs/releasing.md that are too slow for every commit.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    name: ${{ matrix.command }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - test-env/minimum-rust
+          - test-env/upgrade
+          - test-env/vm
+          - test-env/vm -- test-env/vm.d/ipvs
+          - test-env/vm -- test-env/vm.d/lvs
+          - test-env/vm -- test-env/vm.d/import
+          - test-env/booted
+          - test-env/package
+          - test-env/migration
+          - test-env/recipes
+    container:
+      image: rust:1-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # test-env/upgrade builds the last release.
+          fetch-depth: 0
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: ${{ matrix.command }}
+
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo install --locked cargo-deny
+      - run: test-env/lint advisories
+
+  build:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: rust:1-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: test-env/release
+      - run: test-env/artefacts
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist
+          path: target/dist
+
+  docker:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: dist
+      - run: docker load --input amd64/*.oci.tar
+      - run: docker run --rm "$(docker images --quiet localhost/onemac)" --version
