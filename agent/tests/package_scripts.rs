@@ -29,7 +29,8 @@ fn run(script: &str, arguments: &[&str], onemac: &str) -> String {
 /// Upgrades an agent that refuses `count` restarts with this message. Returns the numbers of attempts and full restarts.
 fn upgrade(count: usize, message: &str) -> (usize, usize) {
     let onemac = format!(
-        "[ $1 != restart ] || [ $(grep -c '^onemac restart' $calls) -gt {count} ] || {{ echo '{message}' >&2; return 1; }}"
+        "[ $# = 1 ] || [ $1 = check ] || return 3
+        [ $1 != restart ] || [ $(grep -c '^onemac restart' $calls) -gt {count} ] || {{ echo '{message}' >&2; return 1; }}"
     );
     let calls = run("postinst", &["configure", "0.3.0-1"], &onemac);
     (calls.matches("onemac restart").count(), calls.matches("systemctl --no-block restart").count())
