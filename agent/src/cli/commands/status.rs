@@ -59,7 +59,8 @@ fn text(status: &Status, screen: Option<Screen>, verbose: bool) -> String {
     if advice.is_empty() && is_normal(status) {
         advice.push("No action is needed.".into());
     }
-    let limit = screen.filter(|_| !verbose);
+    // Never cut off the line that starts with `host `.
+    let limit = screen.filter(|screen| !verbose && screen.rows(&head) < screen.room());
     if let Some(screen) = limit {
         // The advice matters more than the end of a long list of services.
         let room = screen.room().saturating_sub(screen.rows(&head) + screen.rows(&advice) + 2);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::control::messages::{CheckState, Exclusion, Host, Service, example};
-use crate::observe::conditions::{ClientFault, Condition, Failover, ProbeFault};
+use crate::observe::conditions::{ClientFault, Condition, Failover};
 
 /// Returns the status of hosts a and b, which share `dns` and an incidental `default`.
 fn healthy() -> Status {
@@ -96,10 +96,7 @@ fn verdict_claims_service_only_with_evidence() {
         (|s| set_checks(s, CheckState::Failing), "CRITICAL: no healthy host is serving dns"),
         (|s| s.hosts[1].slices.clear(), "CRITICAL: some clients of dns have no host"),
         (|s| s.hosts.iter_mut().for_each(|host| host.slices.clear()), "CRITICAL: no host is serving dns"),
-        (
-            |s| s.warnings.push(Condition::Probe(ProbeFault::NoHostReached).into()),
-            "CRITICAL: clients may be failing",
-        ),
+        (|s| s.warnings.push(Condition::LeaseExpired.into()), "CRITICAL: clients may be failing"),
         (
             |s| s.warnings.push(Condition::from(ClientFault::InboundLoss).into()),
             "CRITICAL: clients may be failing",
