@@ -108,10 +108,10 @@ fn details(board: &Board) -> Vec<Line<'static>> {
         lines.extend(what.map(|what| Line::styled(format!("! {what}"), bad.add_modifier(Modifier::BOLD))));
         lines.push(Line::raw(format!("  -> {}", trouble.remedy)));
     }
-    lines.extend(status::note_lines(&board.status).into_iter().map(Line::raw));
     if lines.len() == 1 {
         lines.push(Line::raw("no warnings"));
     }
+    lines.extend(status::note_lines(&board.status).into_iter().map(Line::raw));
     lines.push(Line::default());
     lines.extend(status::service_lines(&board.status, false).into_iter().map(Line::raw));
     lines
