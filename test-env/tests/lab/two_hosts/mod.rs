@@ -2,19 +2,33 @@
 //!
 //! These tests wait for service to return and make no timing assertions. `test-env/bench/pair` measures the timings.
 
+mod arp_rate;
 mod cold_boot;
 mod hold_down;
 mod network;
+mod partial_faults;
+mod pauses;
 mod remote_config;
+mod resets;
 mod witness;
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use onemac_test_env::dns::Prober;
-use onemac_test_env::{Host, Lab, owned_slices};
+use onemac_test_env::tcp::Session;
+use onemac_test_env::{Host, Lab, Plan, client_v4, client_v6, owned_slices};
 
 const PATIENCE: Duration = Duration::from_secs(30);
+/// The default timing, slowed down to a lease of 3 s. Use it if the number of heartbeats per lease matters.
+const SCALED_TIMING: &str = "heartbeat: 375ms, lease: 3s";
+
+/// Returns the plan for a pair with this link mode and these keys in `timing`.
+fn plan(link: &str, timing: &str) -> Plan {
+    let mut plan = Plan::hosts(2).link(link);
+    plan.config.more += &format!("timing: {{ {timing} }}\n");
+    plan
+}
 
 fn clients(lab: &Lab) -> Prober {
     Prober::new(lab.clients(), 20, 0)
@@ -33,4 +47,26 @@ fn wait_served_by(lab: &Lab, hosts: &[usize], clients: &Prober) -> Result<()> {
     })?;
     lab.wait_until("clients get replies", PATIENCE, || Ok(clients.udp()?.lost() == 0))?;
     watch.stop()?.ensure_no_duplicates("while service returns")
+}
+
+/// Waits until h2 has taken over all slices. This does not query h1, which may be paused.
+fn wait_for_takeover(lab: &Lab) -> Result<()> {
+    lab.wait_until("h2 takes over", PATIENCE, || Ok(owned(lab.host(2)) == 1024)).map(drop)
+}
+
+/// Opens connections from 20 clients of each IP version, and returns those on h1 and those on h2.
+fn open_sessions(lab: &Lab) -> Result<(Vec<Session>, Vec<Session>)> {
+    let open = |client| Session::open(lab.clients(), (client, 0).into());
+    let sessions =
+        [client_v4(20), client_v6(20)].concat().into_iter().map(open).collect::<Result<Vec<_>>>()?;
+    let (on_h1, on_h2): (Vec<_>, Vec<_>) = sessions.into_iter().partition(|session| session.host() == 1);
+    ensure!(!on_h1.is_empty(), "no connection is on h1");
+    Ok((on_h1, on_h2))
+}
+
+/// Runs a test on a lab, and prints the agents' logs if it fails.
+fn with_logs(lab: &Lab, test: impl FnOnce() -> Result<()>) -> Result<()> {
+    test().inspect_err(|_| {
+        lab.hosts().iter().for_each(|host| eprintln!("Log of {}:\n{}", host.name(), host.agent_log(60)));
+    })
 }
