@@ -196,7 +196,7 @@ mod tests {
     fn open_network_passes_without_a_syn_ack() {
         let mut link = Link::default();
         assert_eq!(link.run(|_, _, _| true), Some(Outcome::Passed));
-        assert_eq!(link.syn_acks, []);
+        assert!(link.syn_acks.is_empty());
     }
 
     #[test]
