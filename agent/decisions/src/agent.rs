@@ -267,7 +267,7 @@ impl Agent {
             }
             match message {
                 Message::Report(report) => {
-                    self.split_brains.observe(&self.node, &report.report);
+                    self.split_brains.observe(&self.node, self.configs.active(), &report);
                     reports.push(report);
                 }
                 other => self.handle(now, other.into_input()),

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use onemac_config::{ClusterConfig, Mode, Role, RoleHook, Service};
+use onemac_config::{AllFailed, ClusterConfig, Mode, Role, RoleHook, Service};
 use onemac_core::node::Node;
-use onemac_core::report::{Claims, HostState, Report};
+use onemac_core::report::{Claims, HostState, ReceivedReport, Stamp};
 
 use crate::agent::Agent;
 use crate::unhealthy::Unhealthy;
@@ -26,19 +26,41 @@ pub struct Transition {
     pub hooks: Vec<RoleHook>,
 }
 
-/// Counts, for each service, how often a peer that was considered down turned out to be serving it alongside this host.
+/// Detects that a peer which was considered down has been serving a service alongside this host.
 #[derive(Debug, Default)]
-pub(crate) struct SplitBrains(BTreeMap<String, u64>);
+pub(crate) struct SplitBrains {
+    /// How often that has happened, for each service.
+    counts: BTreeMap<String, u64>,
+    /// The stamp of each peer's last report.
+    stamps: BTreeMap<String, Stamp>,
+}
 
 impl SplitBrains {
-    /// Examines a report before the core does, because the peer's next report may already lack its claims.
-    pub(crate) fn observe(&mut self, node: &Node, report: &Report) {
+    /// Examines a report before the core does.
+    ///
+    /// A peer that hears this host first releases its slices before any of its reports arrives. It has been active all the
+    /// same if it was able to serve and kept sending heartbeats that were lost, which a paused or rebooted host has not.
+    pub(crate) fn observe(&mut self, node: &Node, config: &ClusterConfig, received: &ReceivedReport) {
+        let (report, stamp) = (&*received.report, received.stamp);
+        let before = self.stamps.insert(report.host.clone(), stamp);
         if node.is_peer_alive(&report.host) {
             return;
         }
+        let lost = before
+            .filter(|it| it.incarnation == stamp.incarnation)
+            .map_or(0, |it| stamp.seq.saturating_sub(it.seq));
+        let kept_running = report.state.is_serving()
+            && u128::from(lost) * config.timing.heartbeat.as_millis() > config.timing.lease.as_millis() / 2;
         let own = node.own_claims();
-        for service in own.keys().filter(|service| holds(&own, service) && holds(&report.claims, service)) {
-            *self.0.entry(service.clone()).or_default() += 1;
+        for service in config.services.iter().filter(|service| holds(&own, &service.name)) {
+            let name = &service.name;
+            let is_listed =
+                service.hosts.is_empty() || service.hosts.iter().any(|host| host.name == report.host);
+            let is_able =
+                service.all_failed == AllFailed::Serve || !report.health_failures.contains_key(name);
+            if holds(&report.claims, name) || kept_running && is_listed && is_able {
+                *self.counts.entry(name.clone()).or_default() += 1;
+            }
         }
     }
 }
@@ -96,7 +118,7 @@ impl Roles {
     /// Runs the `active` hooks again once the other active host has stepped down, because its hooks may have undone ours.
     fn finish_split_brains(&mut self, agent: &Agent) -> Vec<Transition> {
         let mut transitions = Vec::new();
-        for (service, count) in &agent.split_brains.0 {
+        for (service, count) in &agent.split_brains.counts {
             if self.split_brains.get(service) == Some(count) {
                 continue;
             }

@@ -100,6 +100,9 @@ impl Warnings {
     pub fn client_affecting(&self) -> Vec<ClientFault> {
         let fault = |condition: &Condition| match condition {
             Condition::Client(fault) => Some(fault.clone()),
+            Condition::Local(LocalFault::RoleHookFailed { service, role, .. }) => {
+                Some(ClientFault::RoleHookFailed { service: service.clone(), role: role.to_string() })
+            }
             _ => None,
         };
         self.active.lock().values().filter_map(fault).collect()
