@@ -102,7 +102,7 @@ def run_guide(lab: Lab, release: pathlib.Path) -> None:
     lab.wait_until_served_by(BOTH)
     wait_for("the doctor to find no problem", lambda: web1.attempt(DOCTOR).returncode == 0)
     report = web1.run(DOCTOR)
-    notes = [line for line in report.splitlines() if line.startswith("note:") and "clock" not in line]
+    notes = [line for line in report.splitlines() if line.startswith("note:") and not re.search("clock|no health check:", line)]
     expect("the pair serves, and the doctor raises no alarm", not notes, report)
     web1.run("podman exec onemac onemac status --check")
 

@@ -111,6 +111,7 @@ fn read_node(
         scripts: named("vrrp_script"),
         processes: named("vrrp_track_process"),
         find_file,
+        needs_drop_in: false,
         usage,
         reviewed: HashSet::new(),
         sync_groups: statements.iter().filter(|statement| statement.keyword() == "vrrp_sync_group").collect(),
@@ -170,6 +171,8 @@ struct Reader<'a> {
     scripts: HashMap<&'a str, &'a Statement>,
     processes: HashMap<&'a str, &'a Statement>,
     find_file: Option<FindFile>,
+    /// Whether a script has been reported as needing the drop-in. One note is enough.
+    needs_drop_in: bool,
     usage: &'a mut Usage,
     /// The lines of the blocks that have been reviewed and that several instances may refer to.
     reviewed: HashSet<usize>,

@@ -21,6 +21,9 @@ const RESTRICTED: [&str; 17] = [
 /// Directories that `ProtectHome=` and `PrivateTmp=` hide.
 const HIDDEN: [&str; 4] = ["/root", "/home", "/tmp", "/var/tmp"];
 
+const MAX_SOURCED_FILES: usize = 8;
+const MAX_VARIABLES: usize = 16;
+
 /// A file on the machine.
 #[derive(Clone, Debug)]
 pub struct File {
@@ -64,12 +67,22 @@ pub fn analyse(command: &[String], find: Option<FindFile>) -> Analysis {
         Some(Err(why)) => (String::new(), Some(why)),
         None => (String::new(), None),
     };
-    let text = format!("{}\n{script}", command.join(" "));
+    let sourced =
+        script.lines().filter_map(sourced_file).take(MAX_SOURCED_FILES).filter_map(|path| find?(path)?.text);
+    let text = [command.join(" "), script.clone()].into_iter().chain(sourced).collect::<Vec<_>>().join("\n");
+    let text = text
+        .lines()
+        .map(without_message)
+        .collect::<Vec<_>>()
+        .join("\n")
+        .replace("=\"", "=")
+        .replace("='", "=");
     let lines = || text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
     let commands = || lines().flat_map(simple_commands).filter(|words| !is_message(words));
+    let names = names_of_keepalived(commands().flatten());
     Analysis {
         cannot_run,
-        controls_keepalived: commands().any(|words| controls_keepalived(&words)),
+        controls_keepalived: commands().any(|words| controls_keepalived(&words, &names)),
         searches_addresses: lines().any(searches_addresses),
         needs_drop_in: commands()
             .find_map(|words| restricted_program(&words))
@@ -118,11 +131,37 @@ fn base_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
-fn controls_keepalived(words: &[&str]) -> bool {
+/// Returns the absolute path of the file that a line reads with `.` or `source`.
+fn sourced_file(line: &str) -> Option<&str> {
+    simple_commands(line).find_map(|words| match words[..] {
+        ["." | "source", path, ..] if path.starts_with('/') => Some(path),
+        _ => None,
+    })
+}
+
+/// Removes the quoted text that a line prints, which may look like commands.
+fn without_message(line: &str) -> String {
+    let message = ["echo \"", "logger \""].iter().find_map(|start| line.split_once(start));
+    match message.and_then(|(before, rest)| Some((before, rest.split_once('"')?))) {
+        Some((before, (text, after))) if !text.contains("$(") => format!("{before}echo{after}"),
+        _ => line.into(),
+    }
+}
+
+/// Returns the words that stand for keepalived: its own names, and the variables that are assigned one of them.
+fn names_of_keepalived<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String> {
+    const NAMES: [&str; 3] = ["keepalived", "keepalived.service", "keepalived.pid"];
+    let assignments = words.filter_map(|word| word.split_once('='));
+    let variables = assignments.filter(|(_, value)| NAMES.contains(&base_name(value))).take(MAX_VARIABLES);
+    let variables = variables.flat_map(|(name, _)| [format!("${name}"), format!("${{{name}}}")]);
+    NAMES.map(String::from).into_iter().chain(variables).collect()
+}
+
+fn controls_keepalived(words: &[&str], keepalived: &[String]) -> bool {
     let has = |names: &[&str]| words.iter().any(|word| names.contains(&base_name(word)));
     // Signal 0 only tests whether the process exists.
     let kills = has(&["kill", "killall", "pkill"]) && !has(&["-0"]);
-    has(&["keepalived", "keepalived.service", "keepalived.pid"])
+    words.iter().any(|word| keepalived.iter().any(|name| name == base_name(word)))
         && (kills || has(&["stop", "start", "restart"]))
 }
 
@@ -183,6 +222,7 @@ mod tests {
             "pidof nginx || systemctl stop keepalived.service",
             "if [ $n -eq 0 ]; then /etc/init.d/keepalived stop; fi",
             "killall keepalived",
+            "true\nSVC=\"keepalived\"\nsystemctl stop ${SVC}",
             "kill $(cat /run/keepalived.pid)",
             "true\nos.system('service keepalived restart')",
         ] {
@@ -211,6 +251,7 @@ mod tests {
             ("ss -ltn | grep -q :80 >/dev/null 2>&1", None),
             ("systemctl is-active ssh && pidof mail", None),
             ("/opt/tmp/check /rooted", None),
+            ("true\necho \"down; sudo is not needed\"", None),
         ] {
             assert_eq!(line(text).needs_drop_in.as_deref(), expected, "{text}");
         }
@@ -228,6 +269,7 @@ mod tests {
             let (is_executable, text) = match path {
                 "/bin/sh" | "bash" => (true, None),
                 "/plain" => (false, Some("pkill keepalived")),
+                "/sources" => (true, Some(". /plain")),
                 "/python2" => (true, Some("#!/usr/bin/python2\n")),
                 _ => return None,
             };
@@ -235,7 +277,7 @@ mod tests {
         };
         let of =
             |command: &str| analyse(&command.split(' ').map(String::from).collect::<Vec<_>>(), Some(find));
-        assert!(of("/usr/bin/env bash /plain").controls_keepalived);
+        assert!(of("/usr/bin/env bash /plain").controls_keepalived && of("/sources").controls_keepalived);
         assert_eq!(of("/plain").cannot_run, Some(CannotRun::NotExecutable("/plain".into())));
         for (command, missing) in [
             ("/usr/bin/env killall", "killall"),

@@ -56,6 +56,13 @@ impl Site<'_> {
                 keepalived::check_boot(report);
             }
             rehearsal::check(report, self, unit.as_ref(), is_migration).await;
+            if is_migration && !keepalived::manages(&self.config.vips) {
+                return report.bad(
+                    "keepalived has stopped while the health checks were being tried",
+                    "a check script has probably stopped it, in a way that was not recognised",
+                    "run `systemctl start keepalived` now; then give onemac a copy of the script that runs `exit 1` instead",
+                );
+            }
         }
         if self.config.services.iter().any(|service| service.cut_connections) {
             machine::check_socket_destruction(report);

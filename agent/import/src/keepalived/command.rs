@@ -13,7 +13,7 @@ pub(super) const ENV_BINARY: &str = "/usr/bin/env";
 const SHELL: &str = "/bin/bash";
 
 /// The advice for a command that differs between the nodes.
-pub(super) const PER_HOST_ADVICE: &str = "If the command must differ, give each host a script at the same path that runs its own \
+pub(super) const PER_HOST_ADVICE: &str = "For each command that must differ, give each host a script at the same path that runs its own \
                                           command, and enter that path as `command`";
 
 /// What keepalived runs a command for.
@@ -83,7 +83,8 @@ impl Reader<'_> {
             let what = match purpose {
                 Purpose::Tracker => {
                     "Under onemac that causes no failover: only the script's exit status counts. Copy the script, replace that \
-                     command with `exit 1`, and enter the copy as the check's `command`"
+                     command with `exit 1`, and enter the copy as the check's `command`. If the script sleeps or restarts the server, \
+                     also raise `timeout` and `interval` above its longest run, because a timeout now counts as a failure"
                 }
                 _ => {
                     "That has no effect on onemac, and a keepalived that is started again would compete for the VIPs. Remove that command"
@@ -94,7 +95,8 @@ impl Reader<'_> {
         if analysis.searches_addresses {
             let what = format_args!(
                 "{owner} searches the host's addresses. If it looks for the VIP to find the master, note that under onemac every \
-                 host has the VIP, on the interface onemac0. A check for the master alone needs `active_only: true`"
+                 host has the VIP, on the interface onemac0. A check's own connections to the VIP always reach this host, so that part may stay if the server runs \
+                 on every host. Otherwise move it to a second check with `active_only: true`"
             );
             self.add_placeholder_once(Note::new(statement.line, what));
         }
@@ -102,7 +104,9 @@ impl Reader<'_> {
 
     fn report_sandbox(&mut self, statement: &Statement, analysis: &Analysis, owner: &str) {
         let is_installed = self.find_file.is_some_and(|find| find(INSTALLED_DROP_IN).is_some());
-        if let Some(reason) = analysis.needs_drop_in.as_ref().filter(|_| !is_installed) {
+        if let Some(reason) = analysis.needs_drop_in.as_ref().filter(|_| !is_installed && !self.needs_drop_in)
+        {
+            self.needs_drop_in = true;
             let what = format_args!(
                 "{owner} {reason}, which the sandbox of onemac's systemd unit prevents. Lift the sandbox on every host: \
                  `{INSTALL_DROP_IN}`"

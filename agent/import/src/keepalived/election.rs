@@ -59,7 +59,7 @@ pub(super) fn vip_group(
         let Some(reason) = no_failover(tracker, &ranked, nodes) else { continue };
         let what = format_args!(
             "keepalived does not fail over when {} fails, because {reason}. onemac will fail over. If you do not want that, \
-             remove it from the service's `check` or `track_interfaces`",
+             remove it from the service's `check` or `track_interfaces`. A script that stops keepalived must `exit 1` instead",
             tracker.title()
         );
         source.lost.push(Note::new(tracker.line, what));

@@ -98,10 +98,10 @@ pub(super) fn hooks(
         instances.find(|other| !other.scripts.iter().map(effect).eq(chosen.scripts.iter().map(effect)))
     {
         let only_in = |of: &[Script], not: &[Script]| {
-            let own = of.iter().find(|script| !not.iter().any(|it| effect(it) == effect(script)));
-            own.map_or("nothing".into(), |script| {
-                format!("`{}` as {}", shell_join(&script.command), script.user)
-            })
+            let own = of.iter().filter(|script| !not.iter().any(|it| effect(it) == effect(script)));
+            let own: Vec<String> =
+                own.map(|script| format!("`{}` as {}", shell_join(&script.command), script.user)).collect();
+            if own.is_empty() { "nothing".into() } else { own.join(" and ") }
         };
         let what = format_args!(
             "instance {}: the nodes have different notify scripts: this one runs {} where another runs {}. All hosts run the same \

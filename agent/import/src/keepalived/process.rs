@@ -49,7 +49,8 @@ impl Reader<'_> {
             let seconds = self.read(statement, seconds.ok_or_else(invalid)).unwrap_or(0.0);
             ((seconds / POLLING.interval.as_secs_f64()).ceil() + 1.0).min(COUNT_MAX.into()) as u8
         };
-        let timing = Timing { fall: runs("terminate_delay"), rise: runs("fork_delay"), ..POLLING };
+        // Unlike keepalived's tracking, pgrep can time out on a busy host, which must not move the VIPs.
+        let timing = Timing { fall: runs("terminate_delay").max(2), rise: runs("fork_delay"), ..POLLING };
         let tracker = Tracker { kind: Kind::Process { timing }, command, ..interface(entry.line, name) };
         Some(self.weighted(tracker, entry, block.all("weight").next()))
     }

@@ -85,7 +85,7 @@ impl Tracker {
             Kind::Process { timing } => (Some("root".into()), *timing),
             Kind::Interface => (None, POLLING),
         };
-        if self.weight > 0 && !self.controls_keepalived {
+        if self.weight > 0 {
             let runs =
                 u8::try_from(master_down.as_millis().div_ceil(interval.as_millis())).unwrap_or(u8::MAX);
             fall = fall.saturating_add(runs.saturating_sub(rise)).min(COUNT_MAX);
