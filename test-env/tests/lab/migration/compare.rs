@@ -2,13 +2,14 @@
 //!
 //! `SETUPS=all` runs all setups, and `SETUPS=NAME,NAME` runs the named ones.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Duration;
-use std::{env, fs, thread};
+use std::{env, fs, io, thread};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use onemac_test_env::{Host, Lab, Plan, Process, Server, binary};
+use onemac_test_env::{Host, Lab, Plan, Process, Server, addr, binary};
 use parking_lot::Mutex;
 
 use super::probe::{PORT, Probe};
@@ -19,6 +20,7 @@ use super::{PATIENCE, config_path, read_template, start_keepalived, write_config
 const PARALLEL: usize = 5;
 /// The port that the setups' scripts probe.
 const HEALTH_PORT: u16 = 9001;
+const ECHO_PORT: u16 = 9002;
 
 #[test]
 #[ignore = "needs root"]
@@ -96,6 +98,17 @@ fn run(setup: &Setup, program: Program) -> Result<()> {
     let settle = || if program == Program::Onemac { lab.wait_settled().map(drop) } else { Ok(()) };
     settle()?;
     let mut active = expect("at the start")?;
+    if setup.fails_once {
+        let listener =
+            lab.host(1).netns().within(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, ECHO_PORT))?))?;
+        thread::spawn(move || listener.accept().and_then(|(stream, _)| io::copy(&mut &stream, &mut &stream)));
+        survive_one_failure(&lab)?;
+    }
+    if let Some(route) = setup.route {
+        let has_route = |host: &Host| anyhow::Ok(host.netns().ip("route")?.contains(route));
+        let is_on_active = || Ok(has_route(lab.host(1))? && !has_route(lab.host(2))?);
+        lab.wait_until("only the active host to have the route", PATIENCE, is_on_active)?;
+    }
     if let Some(fault) = setup.fault {
         let first = active;
         for (stage, on_first, healthy) in [
@@ -130,23 +143,40 @@ fn wait_for_scripts(lab: &Lab, states: &str, stage: &str) -> Result<()> {
     lab.wait_until(&format!("the scripts to record `{states}` {stage}"), PATIENCE, have_run).map(drop)
 }
 
-/// Imports the nodes' files, checks the exit code, and installs the config unchanged except for a longer lease.
+/// Imports the nodes' files, checks the exit code, fills in the hosts' addresses, and follows the note's advice.
 fn import(lab: &Lab, setup: &Setup, is_shared_file: bool) -> Result<()> {
     let files = lab.hosts().iter().map(config_path).take(if is_shared_file { 1 } else { usize::MAX });
     let output =
         Command::new(binary()?).args(["import", "keepalived"]).args(setup.options).args(files).output()?;
     let (yaml, notes) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
-    let is_named = |note| notes.lines().any(|line| line.starts_with("differs: ") && line.contains(note));
+    let is_named = |note| notes.lines().any(|line| !line.starts_with("review: ") && line.contains(note));
     let code = output.status.code();
     ensure!(
         code == Some(setup.note.is_some().into()) && setup.note.is_none_or(is_named),
         "import: {code:?}\n{notes}"
     );
-    let yaml = match yaml.contains("timing: {") {
-        true => yaml.replace("timing: {", "timing: { lease: 3s,"),
-        false => yaml + "timing: { lease: 3s }\n",
+    let fill = |yaml: String, host: &Host| {
+        yaml.replace(&format!("ADDRESS-OF-{}", host.name()), &host.v4().to_string())
     };
+    let yaml = (setup.advice)(lab.hosts().iter().fold(yaml, fill), &notes);
     lab.hosts().iter().try_for_each(|host| Ok(fs::write(host.config_path(), &yaml)?))
+}
+
+/// Makes the check on the active host fail for exactly one run, and verifies that a connection and the roles survive that.
+fn survive_one_failure(lab: &Lab) -> Result<()> {
+    let host = lab.host(1).netns();
+    let mut stream = lab.clients().within(|| Ok(TcpStream::connect((addr::VIP4, ECHO_PORT))?))?;
+    stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+    host.ip("link set lo alias UNCHANGED\nlink add fail-once type bridge")?;
+    lab.wait_until("the script to fail", PATIENCE, || Ok(host.ip("link show fail-once").is_err()))?;
+    for _ in 0..12 {
+        thread::sleep(Duration::from_millis(500));
+        stream
+            .write_all(b"x")
+            .and_then(|()| stream.read_exact(&mut [0]))
+            .context("the connection has broken")?;
+    }
+    wait_for_scripts(lab, "UB", "after one failed run of the script")
 }
 
 /// A running host.

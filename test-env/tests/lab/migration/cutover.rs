@@ -1,7 +1,7 @@
 //! Runs the commands of the migration guide on a live keepalived pair, under client traffic.
 //!
 //! The lab has no systemd and no SSH. `systemctl` starts and stops the processes directly, and `scp` copies between the hosts'
-//! directories. Everything else runs in a shell as written.
+//! directories. Everything else runs in a shell as written. `test-env/migration` runs the guide under a booted systemd.
 
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -42,7 +42,7 @@ fn guide_cutover_and_rollback_under_traffic() -> Result<()> {
     wait_for_master("keepalived serves on h1")?;
 
     let mut spans = Vec::new();
-    for section in ["Import the configuration", "Cut over", "Roll back"] {
+    for section in ["Import the configuration", "Rehearse the cutover", "Cut over", "Roll back"] {
         let start = Instant::now();
         for (index, commands) in steps(section)? {
             for command in commands {
@@ -87,14 +87,16 @@ fn steps(section: &str) -> Result<Vec<(usize, Vec<&'static str>)>> {
         .context("the guide has no such section")?;
     let step = |block: &'static str| {
         let mut lines = block.lines().take_while(|line| *line != "```");
-        let host = ["# On lb1", "# On lb2"].iter().position(|head| block.starts_with(head));
-        lines.next();
-        Ok((
-            host.context("the block does not name its host")?,
-            lines.flat_map(|line| line.split(" && ")).collect(),
-        ))
+        let hosts: &[usize] = match lines.next() {
+            Some("# On lb1") => &[0],
+            Some("# On lb2") => &[1],
+            Some("# On both hosts") => &[0, 1],
+            _ => bail!("the block does not name its host"),
+        };
+        let commands: Vec<&str> = lines.flat_map(|line| line.split(" && ")).collect();
+        Ok(hosts.iter().map(|host| (*host, commands.clone())).collect::<Vec<_>>())
     };
-    let steps = text.split("```sh\n").skip(1).map(step).collect::<Result<Vec<_>>>()?;
+    let steps = text.split("```sh\n").skip(1).map(step).collect::<Result<Vec<_>>>()?.concat();
     ensure!(!steps.is_empty(), "the section `{section}` has no commands");
     Ok(steps)
 }
@@ -116,7 +118,7 @@ impl Pair<'_> {
             }
             Some("enable --now onemac") => {
                 host.start_agent()?;
-                self.lab.wait_settled()?;
+                self.lab.wait_until("the agent to start", PATIENCE, || host.agent_status().map(|_| true))?;
             }
             Some("disable --now onemac") => ensure!(host.stop_agent()?.success(), "{}", host.agent_log(10)),
             Some(_) => bail!("the test does not know this systemctl command"),
@@ -128,10 +130,14 @@ impl Pair<'_> {
     fn shell(&self, host: &Host, command: &str) -> Result<()> {
         let (own, peer) = (host.dir().display().to_string(), self.lab.host(2).dir().display().to_string());
         let mut command = command.replace("scp ", "cp ").replace("192.0.2.80", "192.0.2.53");
+        // The host's directory stands for /etc/keepalived, and cannot be copied into itself.
+        if let Some((source, copy)) = command.strip_prefix("cp -r ").and_then(|rest| rest.split_once(' ')) {
+            command = format!("mkdir {copy} && cp {source}/keepalived.conf {copy}");
+        }
         for directory in ["/etc/keepalived", "/etc/onemac"] {
             command = command.replace(&format!("lb2:{directory}"), &peer).replace(directory, &own);
         }
-        let command = command.replace("lb1.conf", "h1.conf").replace("lb2.conf", "h2.conf");
+        let command = command.replace("lb1", "h1").replace("lb2", "h2");
         let command = command
             .replace("onemac status", &format!("onemac status --run-dir {}", host.run_dir().display()));
         let script = format!("cd '{own}'\nonemac() {{ '{}' \"$@\"; }}\n{command}", binary()?.display());

@@ -15,14 +15,15 @@ use onemac_test_env::{Host, Process};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Writes a host's keepalived.conf. In the template, `[[A|B]]` stands for A on the first host and B on the second.
+/// Writes a host's keepalived.conf. In the template, `[[A|B]]` stands for A on the first host and B on the second, and
+/// `HOST_DIR` for the host's directory.
 fn write_config(host: &Host, index: usize, template: &str) -> Result<()> {
     let mut parts = template.split("[[");
     let mut text = parts.next().unwrap_or_default().to_owned();
     for (choices, rest) in parts.filter_map(|part| part.split_once("]]")) {
         text.extend(choices.split('|').nth(index).into_iter().chain([rest]));
     }
-    Ok(fs::write(config_path(host), text)?)
+    Ok(fs::write(config_path(host), text.replace("HOST_DIR", &host.dir().display().to_string()))?)
 }
 
 fn config_path(host: &Host) -> PathBuf {

@@ -23,6 +23,12 @@ pub struct Setup {
     /// The note that the import must print when it exits with code 1. If this is `None`, the import must exit with code
     /// 0.
     pub note: Option<&'static str>,
+    /// Edits the imported config as the notes advise.
+    pub advice: fn(String, &str) -> String,
+    /// Whether the script fails for a single run after the start, which must disturb nothing.
+    pub fails_once: bool,
+    /// A route that only the active host may have after the start.
+    pub route: Option<&'static str>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -47,7 +53,7 @@ pub enum Fault {
 }
 
 /// The setups that run in the regular test suite. They cover the most likely importer mistakes.
-pub const REGULAR: &str = "gateway,own-real-server,shared-file,second-subnet,weight-too-small,notify";
+pub const REGULAR: &str = "gateway,own-real-server,shared-file,second-subnet,weight-too-small,notify,one-failure,group-weight,virtual-routes";
 
 const TWO_VIPS: Clients = Routed(&["192.0.2.53", "192.0.2.54"]);
 const FAILS_BACK: &str = "h1 h2 h1";
@@ -89,6 +95,32 @@ pub fn all() -> Vec<Setup> {
         Setup { notified: "MB FM FF FM MB ?M MB", ..same("notify", FAULT_STATE).fault(Service) },
         Setup { notified: "MB BM MB BM MB ?M MB", ..same("notify-general", WEIGHTED).fault(Service) },
         Setup { notified: "MB ?M BM", ..same("notify-sync-group", "h1+h1 h2+h2 h2+h2").clients(TWO_VIPS) },
+        Setup { fails_once: true, ..same("one-failure", FAILS_BACK) },
+        same("group-weight", WEIGHTED).fault(Service),
+        Setup { notified: "MB ?M MB", ..same("notify-repeated", FAILS_BACK) },
+        advised("missing-script", FAILS_BACK, "does not exist", |config, _| {
+            without_line(&config, "check: {")
+        }),
+        advised("added-weights", WEIGHTED, "no longer add up", |config, _| {
+            without_line(&config, "/bin/false")
+        })
+        .fault(Service),
+        Setup {
+            options: &["--no-router"],
+            route: Some("203.0.113.0/24"),
+            ..advised("virtual-routes", FAILS_BACK, "add these two entries", add_hooks_from_note)
+        },
+        Setup {
+            keepalived: "h1 h2 - - - - h1",
+            ..advised(
+                "stops-keepalived",
+                FAULT_STATE,
+                "replace that command with `exit 1`",
+                exit_instead_of_kill,
+            )
+            .fault(Service)
+        },
+        differs("weight-on-one-member", NEVER_MOVES, WEIGHTED, "only move together").fault(Service),
         differs("weight-too-small", NEVER_MOVES, WEIGHTED, "only lowers the priority to 130").fault(Service),
         differs("weight-with-nopreempt", "h1 h1 h1 h1 h1 h2 h2", "h1 h2 h2 h2 h2 h1 h1", "with `nopreempt`")
             .fault(Service),
@@ -111,11 +143,38 @@ fn same(name: &'static str, stages: &'static str) -> Setup {
         onemac: stages,
         notified: "",
         note: None,
+        advice: |config, _| config,
+        fails_once: false,
+        route: None,
     }
 }
 
 fn differs(name: &'static str, keepalived: &'static str, onemac: &'static str, note: &'static str) -> Setup {
     Setup { onemac, note: Some(note), ..same(name, keepalived) }
+}
+
+/// A setup that behaves as it does under keepalived once the advice of the note has been followed.
+fn advised(
+    name: &'static str,
+    stages: &'static str,
+    note: &'static str,
+    advice: fn(String, &str) -> String,
+) -> Setup {
+    Setup { note: Some(note), advice, ..same(name, stages) }
+}
+
+fn without_line(config: &str, text: &str) -> String {
+    config.lines().filter(|line| !line.contains(text)).flat_map(|line| [line, "\n"]).collect()
+}
+
+fn exit_instead_of_kill(config: String, _: &str) -> String {
+    let Some((head, rest)) = config.split_once("kill $(") else { return config };
+    format!("{head}exit 1{}", rest.split_once(')').map_or("", |(_, tail)| tail))
+}
+
+fn add_hooks_from_note(config: String, notes: &str) -> String {
+    let hooks: Vec<&str> = notes.split('`').filter(|part| part.starts_with("{ when")).collect();
+    config + "    role_hooks: [" + &hooks.join(", ") + "]\n"
 }
 
 impl Setup {

@@ -22,7 +22,7 @@ fn pair() -> Result<Lab> {
     role_hooks:
       - when: [active, standby, fault, stopped]
         command: [/bin/sh, -c, 'cd $(cat /sys/class/net/lo/ifalias) && touch running && while test -e block; do sleep 0.05; done;
-          test ! -e fail && echo $ONEMAC_SERVICE:$ONEMAC_ROLE >>roles']
+          echo printed-by-$ONEMAC_ROLE; test ! -e fail && echo $ONEMAC_SERVICE:$ONEMAC_ROLE >>roles']
 "
     );
     let lab = Lab::build(&plan)?;
@@ -86,6 +86,7 @@ fn hooks_and_events_follow_the_role() -> Result<()> {
     set_uplink(&lab, first, "up")?;
     wait_for_hooks(&lab, 1, "standby active fault standby active")?;
     wait_for_hooks(&lab, 2, "standby active standby")?;
+    ensure!(first.agent_log(200).contains("`fault` hook of service app: printed-by-fault"));
     let events = role_events(first)?;
     ensure!(events == ["service_standby", "service_active"].repeat(2), "{events:?}");
 
@@ -137,6 +138,9 @@ fn failed_or_interrupted_hook_runs_again_in_the_next_agent() -> Result<()> {
     fs::write(second.dir().join("fail"), "")?;
     run(first, &["drain", "--service", "app"])?;
     lab.wait_until("a warning", PATIENCE, is_reported)?;
+    let is_shown_on_peer =
+        || Ok(first.agent_status()?.to_string().contains("`active` hook of service app failed"));
+    lab.wait_until("the other host to show it", PATIENCE, is_shown_on_peer)?;
     fs::remove_file(second.dir().join("fail"))?;
     restart(&lab, 2)?;
     wait_for_hooks(&lab, 2, "standby active")?;
@@ -150,4 +154,18 @@ fn failed_or_interrupted_hook_runs_again_in_the_next_agent() -> Result<()> {
     fs::remove_file(second.dir().join("block"))?;
     second.start_agent()?;
     wait_for_hooks(&lab, 2, "standby active standby")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn active_hooks_run_again_after_a_split_brain() -> Result<()> {
+    let lab = pair()?;
+    lab.switch().partition(&["h1"], &["h2"], "")?;
+    wait_for_hooks(&lab, 2, "standby active")?;
+    lab.switch().heal_partition()?;
+    wait_for_hooks(&lab, 2, "standby active standby")?;
+    // If h1 sees the conflict too, it gives up the role for a moment.
+    let has_run_again =
+        || Ok(["standby active active", "standby active standby active"].contains(&&*hooks(lab.host(1))));
+    lab.wait_until("h1 to run its hook again", PATIENCE, has_run_again).map(drop)
 }

@@ -1,7 +1,9 @@
 //! Tests active/standby services: roles and their hooks, switchovers, and tracked links.
 
+mod active_checks;
 mod hooks;
 mod links;
+mod published_ports;
 mod switchover;
 
 use std::net::SocketAddr;
