@@ -126,7 +126,10 @@ impl Roles {
                 let peers =
                     agent.configs.active().hosts.iter().filter(|host| host.name != agent.configs.me.name);
                 let mut reports = peers.filter_map(|host| agent.live_report(&host.name));
-                if !agent.agreed() || reports.any(|report| holds(&report.claims, service)) {
+                // The host that is about to step down is still active for a moment.
+                let owner = agent.table(service).and_then(|table| table.owner(0));
+                let stays_active = agent.agreed() && owner == Some(agent.configs.me.name.as_str());
+                if !stays_active || reports.any(|report| holds(&report.claims, service)) {
                     continue;
                 }
                 let again = transition(service, (None, Role::Active), false, hooks, &[]);
