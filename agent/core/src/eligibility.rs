@@ -72,10 +72,12 @@ impl Service {
             ineligible.extend(out.map(|(host, _)| (host.clone(), why)));
         };
         exclude(Ineligible::NotServing, true, &|_, member| !member.eligible);
-        exclude(Ineligible::NoDelivery, true, &|_, member| member.no_delivery);
+        exclude(Ineligible::NoDelivery, true, &|_, member| member.serves_no_clients());
         exclude(Ineligible::Unhealthy, self.serve_when_all_unhealthy, &|_, member| {
             member.unhealthy.contains(&self.name)
         });
+        // Serving the clients of one IP version is better than failing the health check.
+        exclude(Ineligible::NoDelivery, true, &|_, member| member.no_delivery);
         exclude(Ineligible::Drained, true, &|_, member| member.drained.contains(&self.name));
         exclude(Ineligible::NoWeight, true, &|host, _| leader.weight(cluster, members, host) == Some(0));
         // Linked services move off a host together, unless that would leave no host to serve them.
@@ -83,6 +85,7 @@ impl Service {
             let out = |s: &Service| member.unhealthy.contains(&s.name) || member.drained.contains(&s.name);
             cluster.linked_services(self).any(out)
         });
+        exclude(Ineligible::HeldDown, true, &|_, member| member.is_held_down());
         if let Mode::Single { preempt } = leader.mode {
             let holds = |(_, member): &&(&String, &Member)| !preempt && member.holds.contains(&leader.name);
             let one = left.iter().find(holds).or(left.first()).map(|(host, _)| (*host).clone());

@@ -17,6 +17,7 @@ pub mod connection_lists;
 pub mod delivery;
 mod eligibility;
 pub mod generation;
+pub mod grade;
 pub mod health;
 pub mod node;
 pub mod ownership;

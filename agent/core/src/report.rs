@@ -151,6 +151,11 @@ impl Report {
         }
     }
 
+    /// Returns the sets of slices in which the host may have connections.
+    pub fn connection_slices(&self) -> impl Iterator<Item = &Claims> {
+        [&self.claims, &self.moving].into_iter().chain(self.relayed.values())
+    }
+
     /// Creates a minimal report that contains only a host, its config and its phase.
     pub fn minimal(host: String, stamp: Stamp, config: ConfigId, state: HostState) -> Self {
         Report { host, stamp, config, state, weight: 1, ..Report::default() }
@@ -201,9 +206,9 @@ impl Default for ReportExtension {
 pub struct Extras {
     /// The generation of the active config, if known.
     pub generation: Option<Generation>,
-    /// Whether the host gets no timely replies from either its peers or its router.
+    /// Whether the host's router probes fail. Hosts with protocol version 10 read the [`Grade`](crate::grade::Grade) instead.
     pub self_check_failed: bool,
-    /// Whether the host has found that one of its routers rate-limits ARP or NDP.
+    /// Set only by hosts with protocol version 9, and no longer read.
     pub router_is_rate_limited: PerVersion<bool>,
 }
 

@@ -76,4 +76,6 @@ pub enum Ineligible {
     /// The host could serve, but a linked service that runs on the same hosts is unhealthy or drained on it.
     #[serde(rename = "companion")]
     LinkedService,
+    /// The host has had repeated faults, and another one can serve.
+    HeldDown,
 }

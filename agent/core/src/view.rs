@@ -8,6 +8,7 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::grade::Grade;
 use crate::service::Service;
 
 /// The part of the config that is shared by all hosts in a cluster.
@@ -65,6 +66,9 @@ impl fmt::Debug for ViewId {
 /// The marker appears only in views whose hosts all support this rule. The view ID therefore reflects whether the rule
 /// applies, and is unchanged for hosts that do not support it.
 const LAST_RESORT: &str = "";
+/// Markers of the same kind for the parts of a host's [`Grade`] that affect ownership. Service names contain no spaces.
+const HELD_DOWN: &str = "held down";
+const SERVES_SOME_CLIENTS: &str = "some clients";
 
 /// A host in a view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +79,7 @@ pub struct Member {
     pub weight: u8,
     /// Whether the host may own slices. This is false while it is leaving.
     pub eligible: bool,
-    /// The services that the operator has drained on the host, and possibly the `LAST_RESORT` marker.
+    /// The services that the operator has drained on the host, and possibly markers such as `LAST_RESORT`.
     pub drained: BTreeSet<String>,
     /// The services whose health check is failing on the host.
     #[serde(rename = "ill")]
@@ -96,6 +100,22 @@ impl Member {
     /// Allows the host to serve when no other host does.
     pub fn set_last_resort(&mut self) {
         self.drained.insert(LAST_RESORT.into());
+    }
+
+    /// Ranks the host by its grade.
+    pub fn set_grade(&mut self, grade: &Grade) {
+        let markers = [(grade.is_held_down, HELD_DOWN), (grade.serves_some_clients, SERVES_SOME_CLIENTS)];
+        self.drained.extend(markers.into_iter().filter(|(applies, _)| *applies).map(|(_, it)| it.into()));
+    }
+
+    /// Returns whether the host is held down after repeated faults.
+    pub fn is_held_down(&self) -> bool {
+        self.drained.contains(HELD_DOWN)
+    }
+
+    /// Returns whether the host's delivery failure affects all clients.
+    pub fn serves_no_clients(&self) -> bool {
+        self.no_delivery && !self.drained.contains(SERVES_SOME_CLIENTS)
     }
 }
 

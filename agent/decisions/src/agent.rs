@@ -8,8 +8,9 @@ use std::mem::take;
 use std::ops::Deref;
 use std::time::Duration;
 
-use onemac_core::node::{Action, Input, LARGE_CLUSTER, Node, Sources};
-use onemac_core::report::{Extras, HostState, Report, ReportExtension, ServingRole};
+use onemac_core::grade::{GRADED_PROTOCOL, ProbeState};
+use onemac_core::node::{Action, Event, Input, LARGE_CLUSTER, Node, Sources};
+use onemac_core::report::{Extras, HostState, PROTOCOL_VERSION, Report, ReportExtension, ServingRole};
 use onemac_core::time::Time;
 
 pub use self::requests::Requester;
@@ -86,6 +87,8 @@ pub struct Agent {
     pub last_agreed: Time,
     /// The time until which the kernel keeps serving without this agent.
     pub lease_until: Option<Time>,
+    /// The state of the router probes that was last passed to the core.
+    probe_state: ProbeState,
     requests: Requests,
     /// Queued outputs. `unicasts` are emitted before the core's actions, and `outputs` after them.
     unicasts: VecDeque<Unicast>,
@@ -96,9 +99,8 @@ pub struct Agent {
     other_secret_due: Time,
     /// The core's inputs since the last [`Self::take_recording`], if recording is enabled.
     record: Option<Vec<(Time, Input)>>,
-    /// Whether the agent emulates release 0.1, which neither sends nor reads report extensions.
-    #[cfg(feature = "mutations")]
-    is_legacy: bool,
+    /// The protocol version, which is lower than [`PROTOCOL_VERSION`] only if the simulator emulates an earlier release.
+    protocol: u8,
 }
 
 impl Deref for Agent {
@@ -127,14 +129,14 @@ impl Agent {
             started: now,
             last_agreed: now,
             lease_until: None,
+            probe_state: ProbeState::default(),
             requests: Requests::new(now, u64::from_le_bytes(run)),
             unicasts: VecDeque::new(),
             outputs: VecDeque::new(),
             ignored_due: Time::default(),
             other_secret_due: Time::default(),
             record: None,
-            #[cfg(feature = "mutations")]
-            is_legacy: false,
+            protocol: PROTOCOL_VERSION,
         }
     }
 
@@ -157,21 +159,10 @@ impl Agent {
         OperatorOverrides::current(&self.node, &self.configs)
     }
 
-    /// Makes the agent emulate release 0.1.
+    /// Makes the agent exchange only the report fields of an earlier protocol version.
     #[cfg(feature = "mutations")]
-    pub fn set_legacy(&mut self) {
-        self.is_legacy = true;
-    }
-
-    #[cfg(feature = "mutations")]
-    fn is_legacy(&self) -> bool {
-        self.is_legacy
-    }
-
-    #[cfg(not(feature = "mutations"))]
-    #[expect(clippy::unused_self, reason = "the simulator can change the answer")]
-    fn is_legacy(&self) -> bool {
-        false
+    pub fn emulate_protocol(&mut self, protocol: u8) {
+        self.protocol = protocol;
     }
 
     /// Starts or stops recording the core's inputs.
@@ -247,13 +238,19 @@ impl Agent {
             let is_ours = |(more, ..): &Additions| {
                 is_member || more.keys.first() == self.configs.active_with_digests().keys.first()
             };
-            if let Some((more, extras, faults)) =
-                received.additions.filter(is_ours).filter(|_| !self.is_legacy())
+            if let Some((mut more, extras, faults, grade)) =
+                received.additions.filter(is_ours).filter(|_| self.protocol > VERSION)
             {
+                if self.protocol < PROTOCOL_VERSION {
+                    more.protocol_version = more.protocol_version.min(self.protocol);
+                }
                 self.handle(now, Input::ReportExtension { host: host.into(), more });
                 self.faults.record(host, faults);
                 if extras != self.extras_of(host) {
                     self.handle(now, Input::Extras { host: host.into(), extras });
+                }
+                if self.protocol_version(host) >= GRADED_PROTOCOL && grade != self.grade_of(host) {
+                    self.handle(now, Input::Grade { host: host.into(), grade });
                 }
             }
             // Accept a host that no local config lists if it supports a later protocol version, because its config may
@@ -274,6 +271,7 @@ impl Agent {
             }
         }
         if !reports.is_empty() {
+            self.reachability.handle_heartbeat();
             self.handle(now, Input::ReportsReceived(reports));
         }
     }
@@ -312,6 +310,11 @@ impl Agent {
         }
         let Some(action) = self.node.poll_action() else { return self.outputs.pop_front() };
         match action {
+            Action::Publish { ref report, .. }
+                if self.has_stalled(now) && report.state != HostState::Left =>
+            {
+                return self.next(now);
+            }
             Action::Publish { report, to } => {
                 let more = self.additions();
                 let outgoing = self.exchange.send(now, (&report, &more), &to);
@@ -326,6 +329,7 @@ impl Agent {
                 self.sync_health(now, None, none.as_ref());
                 return Some(Output::ConfigApplied(Some(staged.sources)));
             }
+            Action::EmitEvent(Event::Paused { .. }) => self.reachability.handle_stall(),
             Action::Apply(ref change) => self.lease_until = change.lease_until,
             Action::Renew { lease_until } => self.lease_until = Some(lease_until),
             _ => {}
@@ -401,21 +405,22 @@ impl Agent {
 
     /// Returns the extension fields for this host's reports.
     fn additions(&self) -> Additions {
-        if self.is_legacy() {
+        if self.protocol == VERSION {
             return Additions::default();
         }
         let extras = Extras {
             generation: self.configs.generation(),
-            self_check_failed: self.reachability.has_failed(),
-            router_is_rate_limited: self.reachability.rate_limited_routers(),
+            self_check_failed: self.own_grade().has_failed(),
+            ..Extras::default()
         };
         let keys = self.configs.active_with_digests().keys.clone();
-        let mut extension = ReportExtension { keys, ..self.node.report_extension() };
+        let mut extension =
+            ReportExtension { protocol_version: self.protocol, keys, ..self.node.report_extension() };
         self.faults.omit_text(&mut extension, || {
             let peers = self.configs.peers().into_values().filter(|host| self.is_peer_alive(host));
             let unlisted = self.unlisted_hosts().map(|(host, _)| host.clone());
             peers.chain(unlisted).map(|host| self.protocol_version(&host)).min()
         });
-        (extension, extras, self.faults.own.clone())
+        (extension, extras, self.faults.own.clone(), self.own_grade())
     }
 }

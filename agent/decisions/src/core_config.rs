@@ -158,7 +158,15 @@ pub fn connection_tracking(config: &ClusterConfig) -> ConnectionTracking {
     if config.router && config.service(DEFAULT_SERVICE).is_none() {
         services.insert(DEFAULT_SERVICE.into());
     }
-    ConnectionTracking { services, sessions, drain_timeout: config.timing.drain_timeout }
+    // Waiting for a paused host helps only the TCP connections that end on it, and would delay all other traffic.
+    let ends_on_host = |name: &&String| {
+        let is_forwarded = config.router && *name == DEFAULT_SERVICE
+            || config.service(name).is_some_and(|service| service.backends.is_some());
+        !is_forwarded && !sessions.contains(*name)
+    };
+    let reset_after =
+        services.iter().filter(ends_on_host).map(|name| (name.clone(), config.timing.reset_after)).collect();
+    ConnectionTracking { services, sessions, drain_timeout: config.timing.drain_timeout, reset_after }
 }
 
 /// Returns whether nftables forwards some clients unchanged and leaves others to the director itself. If the directors

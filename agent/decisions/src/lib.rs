@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 pub mod agent;
+pub mod arp_budget;
 pub mod auth;
 pub mod commands;
 pub mod configs;

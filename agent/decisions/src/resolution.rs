@@ -23,6 +23,7 @@ pub use self::holder::VipHolder;
 pub use self::peers::{LocalState, select_proxy};
 use self::proofs::Proofs;
 use self::reply_tracker::ReplyTracker;
+use crate::arp_budget::{ArpBudget, BACKGROUND};
 use crate::delivery::{version_of, versions};
 
 /// Minimum interval between ticks, and the longer interval used while no replies are missing.
@@ -33,9 +34,9 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(500);
 /// Interval between requests for a VIP of the first and second IP version, and the interval while this host is joining.
 const REQUEST_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
 const JOINING_INTERVAL: Duration = Duration::from_millis(300);
-/// Average interval between ARP requests, for all VIPs together, if a router may limit ARP. The requests are broadcast, so they
-/// can count towards its limit.
-const RATE_LIMITED_INTERVAL: Duration = Duration::from_secs(5);
+/// Minimum interval between two ARP requests, for all VIPs together, while replies are missing or a foreign host has replied.
+/// Otherwise the VIPs share one request per [`REQUEST_INTERVALS`].
+const ARP_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a foreign host continues to be reported after its last reply.
 const FOREIGN_HOST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between proofs while a peer is not acknowledging this host, in case ARP is all that the peer receives.
@@ -94,6 +95,10 @@ pub struct ResolutionMonitor {
     next_tick: Time,
     next_proof: PerVersion<Time>,
     next_urgent_proof: Time,
+    /// When the last ARP request was sent.
+    last_request: Time,
+    /// The last VIP for which another machine has advertised the expected MAC address.
+    held_vip: Option<IpAddr>,
     proofs: Proofs,
     vip_probes: BTreeMap<IpAddr, VipProbe>,
     /// The last machine outside the cluster that answered for a VIP, and when it did so.
@@ -117,6 +122,7 @@ impl ResolutionMonitor {
         local: &LocalState<'_>,
         is_new_socket: bool,
         faults: Vec<Fault>,
+        budget: &mut ArpBudget,
     ) -> (Vec<Transmit>, Vec<Input>) {
         let now = local.now;
         if is_new_socket || now.since(self.next_tick) >= STALL_THRESHOLD {
@@ -124,8 +130,8 @@ impl ResolutionMonitor {
             self.holder.resume(now);
         }
         let serving = local.serving_hosts();
-        let mut frames = self.poll_requests(local, &serving);
-        frames.extend(self.poll_proofs(local));
+        let mut frames = self.poll_proofs(local, budget);
+        frames.extend(self.poll_requests(local, &serving, budget));
         let results = self.probe_results(local, &serving, faults);
         self.update_proxy(local, &serving, &results);
         let is_idle = !local.is_joining()
@@ -162,6 +168,7 @@ impl ResolutionMonitor {
         // advertises the cluster MAC would cause duplicate replies to all clients.
         if is_expected {
             self.holder.record_reply(local.now, machine);
+            self.held_vip = Some(reply.vip);
         }
         if !is_expected || peer.is_none() && are_all_known() {
             self.foreign_host =
@@ -197,8 +204,13 @@ impl ResolutionMonitor {
     }
 
     /// Returns the requests that are due, if this host is responsible for sending them.
-    fn poll_requests(&mut self, local: &LocalState<'_>, serving: &[&str]) -> Vec<Transmit> {
-        let (config, mut requests) = (local.config(), Vec::new());
+    fn poll_requests(
+        &mut self,
+        local: &LocalState<'_>,
+        serving: &[&str],
+        budget: &mut ArpBudget,
+    ) -> Vec<Transmit> {
+        let (now, config, mut requests) = (local.now, local.config(), Vec::new());
         if !local.is_joining() && serving.iter().min() != Some(&local.name()) {
             self.vip_probes.clear();
             return requests;
@@ -207,40 +219,54 @@ impl ResolutionMonitor {
         // Every host has to process the requests of all hosts that start at the same time, so slow down in large
         // clusters.
         let joining = JOINING_INTERVAL * (config.hosts.len().div_ceil(LARGE_CLUSTER) as u32).min(3);
-        let vips = config.vips.iter().take(ADDRESSES_MAX);
-        // The report of a foreign host would expire between slow requests.
-        let backs_off = local.agent.reachability.may_limit_arp() && self.foreign_host.is_none();
-        let slow = RATE_LIMITED_INTERVAL * vips.clone().filter(|vip| vip.is_ipv4()).count() as u32;
-        // An isolated host can stay that way for hours, and has time to ask again during its listening period.
-        let is_waiting = backs_off && local.agent.is_isolated();
-        if is_waiting {
-            self.holder.resume(local.now);
+        // An isolated host can stay that way for hours, and a serving peer explains any reply.
+        let is_urgent = local.is_joining() && serving.is_empty() && !local.agent.is_isolated();
+        let mut vips: Vec<IpAddr> = config.vips.iter().take(ADDRESSES_MAX).copied().collect();
+        let asked = |vip: &IpAddr| self.vip_probes.get(vip).and_then(|probe| probe.tracker.asked());
+        if local.agent.is_isolated()
+            || is_urgent && vips.iter().any(|vip| vip.is_ipv4() && asked(vip).is_none())
+        {
+            self.holder.resume(now);
         }
-        let is_urgent = local.is_joining() && !is_waiting;
+        // The VIPs take turns, except that a joining host keeps asking for one that another machine holds.
+        vips.sort_by_key(|vip| (!is_urgent || Some(*vip) != self.held_vip, asked(vip)));
+        let is_troubled = self.foreign_host.is_some()
+            || self.vip_probes.values().any(|probe| !probe.tracker.is_loss_free());
+        let arp_interval = match (is_urgent, is_troubled) {
+            (true, _) => joining,
+            (false, true) => ARP_RETRY_INTERVAL,
+            (false, false) => REQUEST_INTERVALS[0],
+        };
+        // Routers count broadcasts towards their rate limits, and the router probes may be urgent.
+        let is_checking = !local.is_joining() && local.agent.unresponsive_peers(now).next().is_some();
         for vip in vips {
-            let version = version_of(vip);
+            let version = version_of(&vip);
             let Some((source, owner)) = local.request_source(version) else { continue };
-            let probe = self.vip_probes.entry(*vip).or_default();
+            let probe = self.vip_probes.entry(vip).or_default();
             if probe.owner != owner {
                 *probe = VipProbe { owner, ..VipProbe::default() };
             }
-            let steady = match version {
-                IpVersion::V4 if backs_off => slow,
-                _ => REQUEST_INTERVALS[usize::from(Some(version) != first)],
-            };
-            if probe.tracker.poll_request(local.now, if is_urgent { joining } else { steady }) {
-                requests.push(Transmit { kind: FrameKind::Request, source, vip: *vip });
-                if probe.owner.is_none() {
-                    // No particular host is expected to reply to this request.
-                    probe.tracker.record_reply();
-                }
+            let must_wait =
+                is_checking || now < (self.last_request + arp_interval).max(budget.available_at(BACKGROUND));
+            let interval =
+                if is_urgent { joining } else { REQUEST_INTERVALS[usize::from(Some(version) != first)] };
+            if vip.is_ipv4() && must_wait || !probe.tracker.poll_request(now, interval) {
+                continue;
+            }
+            if vip.is_ipv4() && budget.spend(now, BACKGROUND) {
+                self.last_request = now;
+            }
+            requests.push(Transmit { kind: FrameKind::Request, source, vip });
+            if probe.owner.is_none() {
+                // No particular host is expected to reply to this request.
+                probe.tracker.record_reply();
             }
         }
         requests
     }
 
     /// Returns the proofs that are due.
-    fn poll_proofs(&mut self, local: &LocalState<'_>) -> Vec<Transmit> {
+    fn poll_proofs(&mut self, local: &LocalState<'_>, budget: &mut ArpBudget) -> Vec<Transmit> {
         let (now, agent, config, mut due) = (local.now, local.agent, local.config(), Vec::new());
         if !agent.may_advertise_vips() || config.hosts.len() < 2 || local.is_relay_mode() {
             return due;
@@ -249,16 +275,19 @@ impl ResolutionMonitor {
             let next = self.next_proof.get_mut(version);
             let is_urgent = version == IpVersion::V4
                 && now >= self.next_urgent_proof
-                && agent.needs_reachability_probe(now)
-                && agent.unresponsive_peers(now).any(|(_, heard)| now.since(heard) < URGENT_INTERVAL);
+                && agent.unresponsive_peers(now).any(|(peer, heard)| {
+                    now.since(heard) < URGENT_INTERVAL
+                        && agent.live_report(peer).is_some_and(|it| it.state.is_serving())
+                });
+            if !is_urgent && now < *next || version == IpVersion::V4 && !budget.spend(now, BACKGROUND) {
+                continue;
+            }
             if is_urgent {
                 self.next_urgent_proof = now + URGENT_INTERVAL;
-            } else if now >= *next {
+            } else {
                 // Keep to the schedule, so that a late tick does not delay subsequent proofs.
                 let interval = proofs::interval(config.hosts.len(), index > 0);
                 *next = (*next + interval).max(now + interval * 3 / 4);
-            } else {
-                continue;
             }
             let source = local.addresses.get(version).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
             let vip = config.vips.iter().find(|vip| version_of(vip) == version);

@@ -25,7 +25,7 @@ pub struct Announcements {
 impl Announcements {
     /// Announces the VIPs when this host starts serving. All hosts send identical announcements, so it is safe for
     /// several to do so. Never blocks.
-    pub fn tick(&mut self, now: Time, serves: bool, kernel: &Arc<Kernel>) {
+    pub fn tick(&mut self, now: Time, serves: bool, is_vip_taken: bool, kernel: &Arc<Kernel>) {
         if serves && !self.serves {
             (self.left, self.due) = (ANNOUNCEMENT_COUNT, now);
         }
@@ -36,7 +36,7 @@ impl Announcements {
         (self.left, self.due) = (self.left - 1, now + PAUSE);
         let kernel = Arc::clone(kernel);
         kernel.links.runtime.clone().spawn(async move {
-            if let Err(error) = kernel.announce().await {
+            if let Err(error) = kernel.announce(is_vip_taken).await {
                 tracing::warn!(
                     "cannot send gratuitous ARP or neighbour advertisements for the VIPs, so clients may keep using a \
                      stale MAC address: {error}"

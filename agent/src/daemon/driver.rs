@@ -37,6 +37,7 @@ use super::run_files::RunFiles;
 use super::signals::{TerminationSignal, TerminationTracker};
 use super::transports::Transports;
 use crate::gossip::socket::{Datagram, Incoming};
+use crate::kernel::frame_watch::Sender;
 use crate::kernel::netfilter::Committed;
 use crate::kernel::{Kernel, PathState};
 use crate::util::clock;
@@ -166,7 +167,8 @@ impl Driver {
                 let now = self.now();
                 self.agent.receive(now, [(Via::AntiEntropy, &body[..])]);
             }
-            Notice::Frame => {
+            Notice::Frame(Sender::SwitchPort) => self.handle(Input::SwitchFrame),
+            Notice::Frame(Sender::Machine) => {
                 let now = self.now();
                 self.transports.on_frame(now, &mut self.agent);
             }

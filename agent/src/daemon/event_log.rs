@@ -170,6 +170,7 @@ impl EventLog {
             Event::DeliveryChanged { no_delivery: true } => Kind::DeliveryFailed,
             Event::DeliveryChanged { no_delivery: false } => Kind::DeliveryRestored,
             Event::KernelRefused => Kind::KernelRefused,
+            Event::Paused { .. } => Kind::Stalled,
             Event::Stalled { .. } | Event::LeaseExpired | Event::RenewalFailed => Kind::LeaseExpired,
             Event::Isolated | Event::Unreachable | Event::Outvoted { .. } | Event::NewerVersion { .. } => {
                 Kind::Rejoining

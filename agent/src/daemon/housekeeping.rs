@@ -4,7 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use onemac_core::node::Event;
+use onemac_core::node::{Event, Node};
+use onemac_core::report::HostState;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 
@@ -78,7 +79,7 @@ impl Housekeeping {
     }
 
     /// Runs the once-per-second tasks if they are due, and returns whether they ran.
-    pub fn tick(&mut self, now: Time, context: &Context, kernel: &Arc<Kernel>, serves: bool) -> bool {
+    pub fn tick(&mut self, now: Time, context: &Context, kernel: &Arc<Kernel>, node: &Node) -> bool {
         if now < self.due {
             return false;
         }
@@ -87,7 +88,11 @@ impl Housekeeping {
         context.warnings.expire(now);
         self.event_log.flush_pending(now);
         self.surroundings.tick(now, context, kernel);
-        self.announcements.tick(now, serves, kernel);
+        let is_vip_taken = context.config.hosts.iter().any(|host| {
+            let is_running = host.name == context.host.name || node.is_peer_alive(&host.name);
+            is_running && node.probe_results_for(&host.name).foreign_host.is_some()
+        });
+        self.announcements.tick(now, node.state() == HostState::Serving, is_vip_taken, kernel);
         self.observers.check(&context.warnings);
         true
     }

@@ -20,7 +20,7 @@ use super::context::Context;
 use super::probes::Probes;
 use crate::kernel::netfilter::{Netfilter, Routes};
 use crate::kernel::responder::{Answers, Responder};
-use crate::kernel::{Kernel, PathState};
+use crate::kernel::{Kernel, PathState, arp_budget};
 use crate::observe::conditions::codes::network::{RELAYED_PACKETS_DROPPED, TRAFFIC_NOT_MOVED};
 use crate::observe::conditions::{ClientFault, KernelFault, Slot};
 
@@ -36,6 +36,9 @@ pub struct Relay {
     /// The receivers that were last written to the log.
     logged: BTreeMap<IpAddr, String>,
     responder: Option<Responder>,
+    /// The VIPs that this host has announced since it became their receiver, and those whose next announcement is due.
+    announced: std::collections::BTreeSet<IpAddr>,
+    to_announce: Vec<IpAddr>,
     /// The pending request for the number of packets to relay.
     reading: Option<oneshot::Receiver<Option<u64>>>,
     next_reading: Time,
@@ -146,10 +149,21 @@ impl Relay {
         }
         let Some(responder) = &self.responder else { return };
         let OwnVips { vips, until } = self.role.own_vips(agent);
-        responder.set(Answers { vips, mac: path.mac, is_router: context.config.router, until });
+        responder.set(Answers { vips: vips.clone(), mac: path.mac, is_router: context.config.router, until });
+        self.announced.retain(|vip| vips.contains(vip));
+        self.to_announce.retain(|vip| vips.contains(vip));
         if self.role.poll_announcement(now, agent) {
-            responder.announce();
+            let new: Vec<IpAddr> = vips.into_iter().filter(|vip| !self.to_announce.contains(vip)).collect();
+            self.to_announce.extend(new);
         }
+        // Failover waits for the first announcement of a VIP, so only the repeats count towards the ARP budget.
+        self.to_announce.retain(|vip| {
+            let may_send = self.announced.insert(*vip) || vip.is_ipv6() || arp_budget::try_spend();
+            if may_send {
+                responder.announce(*vip);
+            }
+            !may_send
+        });
     }
 
     fn count_packets(&mut self, now: Time, netfilter: &Netfilter) {

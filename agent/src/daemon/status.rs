@@ -90,7 +90,7 @@ impl Snapshot<'_> {
             departed_hosts(&core).partition(|condition| condition.severity() == Severity::Notice);
         problems.extend(overdue.into_iter().map(Into::into));
         problems.extend(secrets::problem(context, &core, &secrets_in_use));
-        problems.extend(self.probes.problems(&core).into_iter().map(Into::into));
+        problems.extend(self.probes.problems(&core, self.agent).into_iter().map(Into::into));
         problems.extend(
             resolution::problems(&context.host.name, &core, node, &context.config)
                 .into_iter()

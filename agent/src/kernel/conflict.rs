@@ -13,6 +13,7 @@ use nix::libc;
 use nix::net::if_::if_nametoindex;
 use onemac_rules::{DesiredState, MacAddr};
 
+use super::arp_budget;
 use super::discovery::{address_probe, announcement, parse_reply, with_router_flag};
 use super::packet::PacketSocket;
 use super::packet_filter::{ADVERTISEMENT, arp_or_icmpv6};
@@ -22,6 +23,8 @@ use crate::util::error::{Failure, Result};
 /// a LAN, but one probe may be lost.
 const PROBES: u32 = 2;
 const WAIT: Duration = Duration::from_millis(150);
+/// How long to wait after the first ARP probe, to see whether a host of the cluster replies.
+const FIRST_WAIT: Duration = Duration::from_millis(10);
 /// Maximum number of bytes read from each frame.
 const LENGTH: usize = 2048;
 
@@ -78,7 +81,12 @@ pub async fn announce(wanted: DesiredState) -> Result<()> {
         let frame = |vip: &IpAddr| {
             with_router_flag(announcement(wanted.interface_mac, *vip, wanted.cluster_mac)?, wanted.router)
         };
-        wanted.vips.iter().filter_map(frame).try_for_each(|frame| socket.send(&frame))
+        wanted.vips.iter().try_for_each(|vip| {
+            if vip.is_ipv4() {
+                arp_budget::wait();
+            }
+            frame(vip).map_or(Ok(()), |frame| socket.send(&frame))
+        })
     };
     // Run on a blocking thread, because closing a packet socket takes the kernel many milliseconds.
     let announced = tokio::task::spawn_blocking(announce).await;
@@ -89,11 +97,24 @@ pub async fn announce(wanted: DesiredState) -> Result<()> {
 fn probe_vips(wanted: &DesiredState) -> io::Result<Holders> {
     let socket = open(if_nametoindex(wanted.interface.as_str())?)?;
     let mut found = Holders::default();
-    for _ in 0..PROBES {
+    let (mut is_cluster_running, first_arp) = (false, wanted.vips.iter().find(|vip| vip.is_ipv4()));
+    for round in 0..PROBES {
         for vip in &wanted.vips {
+            match vip {
+                IpAddr::V6(_) => {}
+                // A running host would have to reply to every probe, and is watching all VIPs for conflicts itself.
+                _ if is_cluster_running => continue,
+                _ if round == 0 => arp_budget::wait(),
+                _ if arp_budget::try_spend() => {}
+                _ => continue,
+            }
             socket.send(&address_probe(wanted.interface_mac, *vip).unwrap_or_default())?;
+            if round == 0 && first_arp == Some(vip) {
+                listen(&socket, wanted, FIRST_WAIT, &mut found)?;
+                is_cluster_running = found.with_cluster_mac.is_some();
+            }
         }
-        listen(&socket, wanted, &mut found)?;
+        listen(&socket, wanted, WAIT, &mut found)?;
     }
     Ok(found)
 }
@@ -106,8 +127,13 @@ fn open(index: u32) -> io::Result<PacketSocket> {
     PacketSocket::open_with_filter(index, libc::ETH_P_ALL as u16, &program)
 }
 
-fn listen(socket: &PacketSocket, wanted: &DesiredState, found: &mut Holders) -> io::Result<()> {
-    let until = Instant::now() + WAIT;
+fn listen(
+    socket: &PacketSocket,
+    wanted: &DesiredState,
+    time: Duration,
+    found: &mut Holders,
+) -> io::Result<()> {
+    let until = Instant::now() + time;
     let mut buffer = [0; LENGTH];
     loop {
         let left = until.saturating_duration_since(Instant::now());

@@ -68,15 +68,37 @@ impl FrameWatch {
     }
 }
 
+/// Where a received frame came from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sender {
+    /// Another machine on the network.
+    Machine,
+    /// The switch port itself, which sends such frames even while it is blocked.
+    SwitchPort,
+}
+
+impl Sender {
+    /// Classifies a frame by its Ethernet header.
+    fn of(header: [u8; 14]) -> Self {
+        match header {
+            // The link-local group of STP, LACP and LLDP (IEEE 802.1Q); Cisco's for CDP and PVST+; a loopback keepalive.
+            [0x01, 0x80, 0xc2, 0, 0, 0x00..=0x0f, ..]
+            | [0x01, 0, 0x0c, 0xcc, 0xcc, 0xcc | 0xcd, ..]
+            | [.., 0x90, 0] => Sender::SwitchPort,
+            _ => Sender::Machine,
+        }
+    }
+}
+
 /// Starts the thread that listens on the service interface given by `path`. The returned channel signals received
 /// frames.
 pub fn open(
     path: watch::Receiver<PathState>,
     heartbeat: Duration,
     warnings: &Warnings,
-) -> Result<(FrameWatch, mpsc::Receiver<()>)> {
+) -> Result<(FrameWatch, mpsc::Receiver<Sender>)> {
     let last = Arc::new(AtomicU64::new(0));
-    let (notify, frames) = mpsc::channel(1);
+    let (notify, frames) = mpsc::channel(2);
     let listener = Listener { path, heartbeat, last: Arc::clone(&last), notify, warnings: warnings.clone() };
     let listener = crate::util::runtime::thread("frame-watch", move || listener.listen())?;
     Ok((FrameWatch { heartbeat, last, due: Time::default(), listener }, frames))
@@ -86,7 +108,7 @@ struct Listener {
     path: watch::Receiver<PathState>,
     heartbeat: Duration,
     last: Arc<AtomicU64>,
-    notify: mpsc::Sender<()>,
+    notify: mpsc::Sender<Sender>,
     warnings: Warnings,
 }
 
@@ -103,14 +125,14 @@ impl Listener {
                 Ok(heard) => {
                     self.warnings.clear(&LINK_MONITOR_FAILED);
                     if heard {
-                        let _ = self.notify.try_send(());
+                        let _ = self.notify.try_send(Sender::Machine);
                     }
                 }
                 Err(error) if is_interface_down(&error) => {}
                 // A failure to listen must not be mistaken for a silent link.
                 Err(error) => {
                     self.warnings.raise(KernelFault::FrameMonitorFailed { error: error.to_string() });
-                    let _ = self.notify.try_send(());
+                    let _ = self.notify.try_send(Sender::Machine);
                 }
             }
             thread::sleep(self.heartbeat);
@@ -124,8 +146,11 @@ impl Listener {
             PacketSocket::open_with_filter(index, libc::ETH_P_ALL as u16, &incoming_frame_filter(mac))?;
         let began = clock::now().0;
         loop {
-            if socket.receive(&mut [0], self.heartbeat)?.is_some() {
-                return Ok(true);
+            let mut header = [0; 14];
+            match socket.receive(&mut header, self.heartbeat)?.map(|_| Sender::of(header)) {
+                Some(Sender::Machine) => return Ok(true),
+                Some(Sender::SwitchPort) => drop(self.notify.try_send(Sender::SwitchPort)),
+                None => {}
             }
             let PathState { index: now, mac: own, .. } = self.path.borrow().clone();
             let elsewhere = (now, own) != (index, mac) || !socket.is_bound_to(index);
@@ -141,7 +166,7 @@ fn is_interface_down(error: &io::Error) -> bool {
     [Errno::ENODEV, Errno::ENXIO, Errno::ENETDOWN].iter().any(|e| error.raw_os_error() == Some(*e as i32))
 }
 
-/// Builds a filter that captures one byte of each untagged incoming frame. It excludes frames with this host's own
+/// Builds a filter that captures the Ethernet header of each untagged incoming frame. It excludes frames with this host's own
 /// source address, which a switch may send back.
 fn incoming_frame_filter(mac: [u8; 6]) -> [SockFilter; 10] {
     let [a, b, c, d, e, f] = mac;
@@ -154,7 +179,7 @@ fn incoming_frame_filter(mac: [u8; 6]) -> [SockFilter; 10] {
         jump_if_equal(u32::from_be_bytes([a, b, c, d]), 0, 2),
         load(2, 10),
         jump_if_equal(u16::from_be_bytes([e, f]).into(), 1, 0),
-        capture(1),
+        capture(14),
         capture(0),
     ]
 }

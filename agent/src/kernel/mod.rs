@@ -6,6 +6,7 @@
 //! function in `packet_path` both creates and repairs all of this.
 
 pub mod addresses;
+pub mod arp_budget;
 pub mod conflict;
 pub mod connection_reset;
 pub mod conntrack;
@@ -298,8 +299,9 @@ impl Kernel {
     }
 
     /// Sends gratuitous ARP and unsolicited neighbour advertisements for the VIPs and for the real servers' gateway.
-    /// This is skipped if something else has the address, because it would lose its clients.
-    pub async fn announce(&self) -> Result<()> {
+    /// This is skipped if something else has the address, because it would lose its clients. `is_vip_taken` tells whether the
+    /// address resolution probes have found that.
+    pub async fn announce(&self, is_vip_taken: bool) -> Result<()> {
         let wanted = self.path.lock().await.wanted.clone();
         if self.links.find_local_conflict(&wanted.vips).await?.is_some() {
             return Ok(());
@@ -309,10 +311,13 @@ impl Kernel {
             None => None,
         };
         // In relay mode, each VIP is announced by the host that receives it.
-        for wanted in [Some(wanted).filter(|it| !it.is_relay_mode()), gateway].into_iter().flatten() {
-            if conflict::describe_conflict(&wanted).await?.is_none() {
-                conflict::announce(wanted).await?;
-            }
+        if !wanted.is_relay_mode() && !is_vip_taken {
+            conflict::announce(wanted).await?;
+        }
+        if let Some(gateway) = gateway
+            && conflict::describe_conflict(&gateway).await?.is_none()
+        {
+            conflict::announce(gateway).await?;
         }
         Ok(())
     }

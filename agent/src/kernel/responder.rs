@@ -66,12 +66,13 @@ impl Responder {
         *self.answers.lock() = answers;
     }
 
-    /// Sends gratuitous ARP and unsolicited neighbour advertisements. Errors are ignored, because the caller repeats them.
-    pub fn announce(&self) {
+    /// Sends gratuitous ARP or an unsolicited neighbour advertisement, if this host answers for the VIP. Errors are ignored,
+    /// because the caller repeats it.
+    pub fn announce(&self, vip: IpAddr) {
         let answers = self.answers.lock().clone();
         let mac = MacAddr(answers.mac);
-        let frame = |vip: &IpAddr| with_router_flag(announcement(mac, *vip, mac)?, answers.is_router);
-        for frame in answers.current(clock::now()).iter().filter_map(frame) {
+        let frame = announcement(mac, vip, mac).filter(|_| answers.current(clock::now()).contains(&vip));
+        if let Some(frame) = frame.and_then(|frame| with_router_flag(frame, answers.is_router)) {
             let _ = self.sockets[0].send(&frame);
         }
     }

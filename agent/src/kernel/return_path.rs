@@ -21,8 +21,6 @@ pub struct ReturnPath {
     /// Whether a required route or address has been lost, for IPv4 and IPv6.
     lost: Arc<[AtomicBool; 2]>,
     next_hops: Arc<Mutex<Vec<IpAddr>>>,
-    /// Whether the routers respond to another host but not to this one, for IPv4 and IPv6.
-    cut_off: Arc<[AtomicBool; 2]>,
 }
 
 impl ReturnPath {
@@ -50,11 +48,6 @@ impl ReturnPath {
         *self.next_hops.lock() = next_hops;
     }
 
-    /// Sets whether the routers of an IP version reply to another host and not to this one.
-    pub fn set_cut_off(&self, version: IpVersion, is_cut_off: bool) {
-        self.cut_off[place(version)].store(is_cut_off, Ordering::Relaxed);
-    }
-
     /// Returns the routers on the service network through which this host sends replies.
     pub fn next_hops(&self) -> Vec<IpAddr> {
         self.next_hops.lock().clone()
@@ -62,7 +55,7 @@ impl ReturnPath {
 
     /// Returns whether this host is unable to reply to clients of the given IP version.
     pub fn is_broken(&self, version: IpVersion) -> bool {
-        [&self.lost, &self.cut_off].iter().any(|fails| fails[place(version)].load(Ordering::Relaxed))
+        self.lost[place(version)].load(Ordering::Relaxed)
     }
 }
 

@@ -91,6 +91,8 @@ pub enum Kind {
     #[serde(rename = "lease_lapsed")]
     #[value(name = "lease_lapsed")]
     LeaseExpired,
+    /// The agent did not run for at least half a lease, for example because its virtual machine was paused.
+    Stalled,
     /// This host has stopped serving and is rejoining the cluster.
     #[serde(rename = "rejoins")]
     #[value(name = "rejoins")]

@@ -179,6 +179,7 @@ mod tests {
                 services: ["default".into(), "vpn".into()].into(),
                 sessions: ["vpn".into()].into(),
                 drain_timeout: Duration::from_secs(600),
+                reset_after: [("default".into(), Duration::from_secs(5))].into(),
             },
             incarnation: 7,
             leftover: Default::default(),

@@ -22,23 +22,28 @@ pub struct Clock {
     pub origin: u64,
     /// Drift from real time in parts per million. Positive if the clock runs fast.
     pub fast_ppm: i64,
+    /// Total real time for which the clock has been stopped. Readings are only valid for times after the latest stop.
+    pub stopped: SimTime,
 }
 
 impl Clock {
     /// Returns the clock's reading at real time `at`.
     pub fn read(&self, at: SimTime) -> Time {
-        Time(self.origin + at * (1_000_000 + self.fast_ppm).unsigned_abs() / 1_000_000)
+        Time(
+            self.origin
+                + at.saturating_sub(self.stopped) * (1_000_000 + self.fast_ppm).unsigned_abs() / 1_000_000,
+        )
     }
 
     /// Converts a duration measured by this clock to real time.
     pub fn to_real_duration(&self, d: Duration) -> SimTime {
-        self.to_real_time(Time(self.origin + nanos(d)))
+        self.to_real_time(Time(self.origin + nanos(d))) - self.stopped
     }
 
     /// Returns the earliest real time at which the clock reads at least `time`.
     pub fn to_real_time(&self, time: Time) -> SimTime {
         let passed = time.0.saturating_sub(self.origin);
-        passed.saturating_mul(1_000_000).div_ceil((1_000_000 + self.fast_ppm).unsigned_abs())
+        self.stopped + passed.saturating_mul(1_000_000).div_ceil((1_000_000 + self.fast_ppm).unsigned_abs())
     }
 }
 
@@ -49,7 +54,7 @@ mod tests {
     #[test]
     fn deadline_conversion_matches_clock_reading() {
         for fast_ppm in [-30_000, -1, 0, 17, 30_000] {
-            let clock = Clock { origin: 12_345, fast_ppm };
+            let clock = Clock { origin: 12_345, fast_ppm, stopped: 0 };
             for at in [0, 1, MS, 3_333_333_333, 77 * MS + 1] {
                 let shown = clock.read(at);
                 let when = clock.to_real_time(shown);

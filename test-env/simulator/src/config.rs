@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use onemac_core::node::{Mutation, Partition};
+use onemac_core::report::PROTOCOL_VERSION;
 use onemac_core::service::{Mode, Service};
 use onemac_core::time::Timing;
+use onemac_decisions::message::VERSION;
 
 use crate::clock::{SimTime, nanos};
 use crate::name::name;
@@ -25,6 +27,8 @@ pub enum RunKind {
     Admin,
     /// A few permanent host and router faults, or a power failure after which all hosts boot.
     Persistent,
+    /// This host is frozen by its hypervisor, once or repeatedly, and nothing else fails.
+    Pauses(usize),
 }
 
 /// The machine outside the cluster that hosts can probe. None of the variants replies to ping, which the agent does not
@@ -33,10 +37,20 @@ pub enum RunKind {
 pub enum Router {
     /// An ordinary router.
     Plain,
-    /// A router that replies to only one ARP request per second.
+    /// A router that accepts four ARP frames per second from each source, which is the lowest default of a real product.
+    LimitsEachSource,
+    /// A router that replies to only one ARP request per second from the whole network. No real product is known to do that, so
+    /// only safety and eventual recovery are required.
     RateLimited,
     /// There is no router. The clients are neighbours, and one of them is discovered when it sends a frame.
     None,
+}
+
+impl Router {
+    /// Returns whether there is a router that replies to a host's probes whenever it is reached.
+    pub fn is_dependable(self) -> bool {
+        matches!(self, Router::Plain | Router::LimitsEachSource)
+    }
 }
 
 /// Parameters of one run.
@@ -109,16 +123,47 @@ impl Config {
             && host as u64 % 2 == self.seed / 50 % 2
     }
 
+    /// Returns the protocol version whose report fields a host exchanges. In one out of 25 runs, every second host has that of the
+    /// previous release.
+    pub fn protocol(&self, host: usize) -> u8 {
+        let is_previous =
+            self.relay.is_none() && self.seed % 25 == 13 && host as u64 % 2 == self.seed / 25 % 2;
+        if self.is_earlier_release(host) { VERSION } else { PROTOCOL_VERSION - u8::from(is_previous) }
+    }
+
+    /// Returns `timing.reset_after`. It has its default in runs with pauses and in every fourth other run, and is zero in the rest,
+    /// which keeps them short.
+    pub fn reset_after(&self) -> Duration {
+        let waits = matches!(self.kind, RunKind::Pauses(_)) || self.seed % 8 >= 6;
+        if waits { onemac_config::Timing::default().reset_after } else { Duration::ZERO }
+    }
+
+    /// Returns whether any host runs release 0.1. That is not supported, so it only has to be safe.
+    pub fn has_unsupported_release(&self) -> bool {
+        (0..self.hosts).any(|host| self.is_earlier_release(host))
+    }
+
     /// Derives the parameters of a run from a seed. `hosts` and `partition` override the values that the seed would
     /// select.
     pub fn from_seed(seed: u64, hosts: Option<usize>, partition: Option<Partition>) -> Self {
         if partition.is_none() && SimRng::new(seed, 12).chance(100) {
             return Self::admin_from_seed(seed, hosts);
         }
+        if partition.is_none() && SimRng::new(seed, 17).chance(60) {
+            return Self::pauses_from_seed(seed, hosts);
+        }
         match SimRng::new(seed, 15).chance(150) {
             true => Self::persistent_from_seed(seed, hosts, partition),
             false => Self::faults_from_seed(seed, hosts, partition),
         }
+    }
+
+    /// Derives a run in which one host is frozen from a seed.
+    pub fn pauses_from_seed(seed: u64, hosts: Option<usize>) -> Self {
+        let config = Self::faults_from_seed(seed, hosts, Some(Partition::Serve));
+        let kind = RunKind::Pauses(SimRng::new(seed, 18).below(config.hosts as u64) as usize);
+        Config { kind, frames_every_ms: 100, connections_end: 0, fault_phase_ms: 18_000, ..config }
+            .with_warmup()
     }
 
     /// Derives a run whose faults never heal from a seed.
@@ -154,7 +199,7 @@ impl Config {
         let mut site = SimRng::new(seed, 14);
         let (is_pair, router) = (
             site.chance(400),
-            site.pick(&[Router::Plain, Router::Plain, Router::Plain, Router::RateLimited]),
+            site.pick(&[Router::Plain, Router::Plain, Router::LimitsEachSource, Router::RateLimited]),
         );
         let hosts = hosts.unwrap_or(if is_pair { 2 } else { 3 + rng.below(7) as usize });
         let mut other = SimRng::new(seed, 6);
@@ -204,9 +249,7 @@ impl Config {
     pub fn quiet_ms(&self) -> u64 {
         match self.kind {
             RunKind::AnyFault => 0,
-            RunKind::SingleHost(_) | RunKind::Operator | RunKind::Admin | RunKind::Persistent => {
-                100 + (self.timing.lease * 3 / 2 + self.timing.heartbeat * 4).as_millis() as u64
-            }
+            _ => 100 + (self.timing.lease * 3 / 2 + self.timing.heartbeat * 4).as_millis() as u64,
         }
     }
 

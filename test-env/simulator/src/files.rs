@@ -63,6 +63,7 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
             lease: config.timing.lease,
             // Longer than any run, and different in each file.
             drain_timeout: Duration::from_secs(600 + u64::from(number)),
+            reset_after: config.reset_after(),
             ..file::Timing::default()
         },
         hosts,

@@ -97,6 +97,19 @@ impl InstalledSlices {
             requested: told.clone(),
         }
     }
+
+    /// Returns the slices of `alive` whose newest connection on host `i` is reset by a kernel with this state.
+    pub fn resets_of(&self, alive: &Mask, i: usize, kernel: &Kernel) -> Mask {
+        let mut reset = alive.and(&self.resets);
+        let unsure = alive.and(&self.successor);
+        if !unsure.is_empty() {
+            let listed = |slice: u32| {
+                self.elsewhere.get(&(i, slice)).is_some_and(|&at| at >= kernel.newest_connection(slice))
+            };
+            unsure.iter().filter(|&slice| !listed(slice)).for_each(|slice| reset.insert(slice));
+        }
+        reset
+    }
 }
 
 /// Kernel of one host, with the queue of its agent's requests.
@@ -127,6 +140,8 @@ pub struct Kernel {
     /// Whether the wall clock has jumped. If so, the kernel accepts no traffic until it is given a new lease expiry
     /// time.
     pub jumped: bool,
+    /// Whether the whole host is frozen.
+    pub is_frozen: bool,
     /// Slices that have open connections on this host.
     pub alive: Mask,
     /// Start time of each slice's newest connection, whether or not it is still open.
@@ -136,7 +151,10 @@ pub struct Kernel {
 impl Kernel {
     /// Returns whether the lease is valid when the host's clock reads `now`.
     pub fn is_lease_valid(&self, now: Time) -> bool {
-        now.0 < self.lease_until.0.saturating_add(self.late) && self.lease_until.0 > 0 && !self.jumped
+        now.0 < self.lease_until.0.saturating_add(self.late)
+            && self.lease_until.0 > 0
+            && !self.jumped
+            && !self.is_frozen
     }
 
     /// Returns whether any of the agent's changes are still queued.

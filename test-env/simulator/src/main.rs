@@ -45,6 +45,9 @@ struct Arguments {
     /// seven is of this kind.
     #[arg(long, conflicts_with = "admin")]
     persistent: bool,
+    /// Only runs in which a hypervisor freezes one host.
+    #[arg(long, conflicts_with_all = ["admin", "persistent", "relay"])]
+    pauses: bool,
     /// Do the separate series of runs with `link: relay`, in which the router has a neighbour cache.
     #[arg(long, conflicts_with_all = ["policy", "admin", "persistent", "without", "threads", "no_shrink"])]
     relay: bool,
@@ -90,6 +93,7 @@ fn main() -> ExitCode {
         runs: match (arguments.admin, arguments.persistent) {
             (true, _) => Runs::Admin,
             (_, true) => Runs::Persistent,
+            _ if arguments.pauses => Runs::Pauses,
             _ => Runs::Mixed,
         },
         mutation: arguments.without,

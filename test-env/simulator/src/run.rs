@@ -4,7 +4,7 @@ use onemac_core::node::{ASK_PAUSE_MAX, Partition};
 
 use crate::check::{Checks, liveness};
 use crate::clock::{MS, SimTime, nanos};
-use crate::config::{Config, RunKind};
+use crate::config::{Config, Router, RunKind, on_slowest_clock};
 use crate::convergence::{describe_divergence, is_converged};
 use crate::fault::PlannedFault;
 use crate::mask::Mask;
@@ -32,10 +32,11 @@ pub struct Outcome {
 /// Returns the time after recovery within which clients must receive resets for connections that died with a host.
 ///
 /// This applies from the successor's point of view, even if other hosts have connections in the slice. The successor
-/// repeats its request after at most [`ASK_PAUSE_MAX`], datagrams are no longer being lost, and its kernel then has to
+/// waits for `reset_after` and repeats its request after at most [`ASK_PAUSE_MAX`], datagrams are no longer being lost, and its kernel then has to
 /// apply the change.
 pub fn reset_bound(config: &Config) -> SimTime {
     nanos(ASK_PAUSE_MAX + config.timing.heartbeat * 4)
+        + on_slowest_clock(config.reset_after().saturating_sub(config.timing.expiry()))
 }
 
 /// Returns the period after recovery during which no slice may move.
@@ -83,8 +84,11 @@ struct Run {
 }
 
 impl Run {
-    /// Records a violation, or returns it if it ends the run.
+    /// Records a violation, or returns it if it ends the run. No time bound applies behind [`Router::RateLimited`].
     fn record(&mut self, violation: Violation) -> Result<(), Violation> {
+        if violation.severity == Severity::TimeBound && self.world.config.router == Router::RateLimited {
+            return Ok(());
+        }
         if !self.goes_on || violation.severity <= Severity::PermanentOutage {
             return Err(violation);
         }

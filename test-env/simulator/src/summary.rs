@@ -20,6 +20,8 @@ pub enum Runs {
     Admin,
     /// Only runs whose faults never heal.
     Persistent,
+    /// Only runs in which one host is frozen.
+    Pauses,
 }
 
 /// Specifies which runs to execute.
@@ -49,6 +51,7 @@ impl Series {
         let config = match self.runs {
             Runs::Mixed => Config::from_seed(seed, self.hosts, self.partition),
             Runs::Admin => Config::admin_from_seed(seed, self.hosts),
+            Runs::Pauses => Config::pauses_from_seed(seed, self.hosts),
             Runs::Persistent => Config::persistent_from_seed(seed, self.hosts, self.partition),
         };
         Config { mutation: self.mutation, ..config }

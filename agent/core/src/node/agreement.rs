@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use serde::Serialize;
 
 use super::{Broken, Event, Node};
+use crate::grade::GRADED_PROTOCOL;
 use crate::ownership::Table;
 use crate::report::{Report, ServingRole};
 use crate::service::Mode;
@@ -79,6 +80,9 @@ impl Node {
             same.map(|(name, peer)| (name.clone(), member(&peer.report))).collect();
         members.insert(self.me.clone(), self.as_member());
         self.mark_last_resort(&mut members);
+        if members.keys().all(|host| *host == self.me || self.protocol_version(host) >= GRADED_PROTOCOL) {
+            members.iter_mut().for_each(|(host, member)| member.set_grade(&self.grade_of(host)));
+        }
         if self.agreement.view.as_ref().is_some_and(|v| v.members == members) {
             return;
         }

@@ -13,7 +13,6 @@ use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::delivery::new_delivery_health;
 use super::membership::{Peer, PeerAckState};
 use super::{Action, Broken, ConnectionTracking, Event, Node, Partition, Phase};
 use crate::report::{Claims, HostState, Report, Stamp};
@@ -109,6 +108,11 @@ impl Node {
     pub(super) fn resume_from(&mut self, now: Time, checkpoint: Checkpoint, lease_until: Option<Time>) {
         let Checkpoint { incarnation, seq_limit, weight, drained, members, down, known, .. } = checkpoint;
         self.orphans.resume(seq_limit, checkpoint.orphaned, checkpoint.orphaned_until);
+        if !self.orphans.slices().is_empty() {
+            // The host was declared down one expiry after its last heartbeat.
+            let recorded = checkpoint.orphaned_until - self.connections.follow.drain_timeout;
+            self.orphans.inherited_failure = Some(recorded - self.timing.expiry());
+        }
         self.stamp = Stamp { incarnation, seq: seq_limit };
         self.phase = Phase::Serving;
         self.weight = weight;
@@ -117,7 +121,7 @@ impl Node {
             self.health_failures =
                 me.unhealthy.iter().map(|service| (service.clone(), BEFORE_RESTART.into())).collect();
             self.holds = me.holds.clone();
-            self.delivery.health = new_delivery_health(self.timing.heartbeat, me.no_delivery, now);
+            self.delivery.has_failed = me.no_delivery;
         }
         (self.lease.granted, self.lease.confirmed) = (lease_until, lease_until);
         self.isolation.isolated = false;

@@ -24,34 +24,48 @@ pub struct ConnectionTracking {
     pub sessions: BTreeSet<String>,
     /// Time after which a moved slice is closed, even if it still has open connections.
     pub drain_timeout: Duration,
+    /// For each service whose connections can outlast a pause of their host, the time from that host's last heartbeat
+    /// until other hosts reset them.
+    pub reset_after: BTreeMap<String, Duration>,
 }
 
 /// The representation of [`ConnectionTracking`] in recordings, whose format has no room for another field.
 #[derive(Serialize, Deserialize)]
 struct Recorded {
     /// The service names. Those in [`ConnectionTracking::sessions`] appear a second time, prefixed with [`SESSIONS`].
+    /// Each entry of [`ConnectionTracking::reset_after`] is a name, [`RESET_AFTER`] and the time in milliseconds.
     services: BTreeSet<String>,
     drain_timeout: Duration,
 }
 
-/// A prefix character that never occurs in a service name.
+/// Characters that never occur in a service name.
 const SESSIONS: char = '~';
+const RESET_AFTER: char = '=';
 
 impl From<ConnectionTracking> for Recorded {
     fn from(follow: ConnectionTracking) -> Self {
-        let ConnectionTracking { mut services, sessions, drain_timeout } = follow;
+        let ConnectionTracking { mut services, sessions, drain_timeout, reset_after } = follow;
         services.extend(sessions.iter().map(|service| format!("{SESSIONS}{service}")));
+        services.extend(
+            reset_after.iter().map(|(name, time)| format!("{name}{RESET_AFTER}{}", time.as_millis())),
+        );
         Recorded { services, drain_timeout }
     }
 }
 
 impl From<Recorded> for ConnectionTracking {
     fn from(recorded: Recorded) -> Self {
-        let (sessions, services) =
-            recorded.services.into_iter().partition(|name: &String| name.starts_with(SESSIONS));
-        let sessions: BTreeSet<String> = sessions;
-        let sessions = sessions.iter().map(|name| name[SESSIONS.len_utf8()..].into()).collect();
-        ConnectionTracking { services, sessions, drain_timeout: recorded.drain_timeout }
+        let mut tracking = ConnectionTracking { drain_timeout: recorded.drain_timeout, ..Self::default() };
+        for entry in recorded.services {
+            if let Some(service) = entry.strip_prefix(SESSIONS) {
+                tracking.sessions.insert(service.into());
+            } else if let Some((service, ms)) = entry.split_once(RESET_AFTER) {
+                tracking.reset_after.insert(service.into(), Duration::from_millis(ms.parse().unwrap_or(0)));
+            } else {
+                tracking.services.insert(entry);
+            }
+        }
+        tracking
     }
 }
 

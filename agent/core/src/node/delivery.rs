@@ -6,42 +6,31 @@
 //! frames must be reaching the other host but not this one.
 //!
 //! A host with a delivery failure remains in the view but owns no slices ([`crate::service`]), so its slices move in a
-//! planned handover. If all hosts of a service have a delivery failure, it is ignored.
-
-use core::time::Duration;
+//! planned handover. A host that yields to a peer with a better grade ([`super::yielding`]) reports one too. If all hosts of a service have a delivery failure, it is ignored.
 
 use serde::Serialize;
 
 use super::membership::Peer;
 use super::{Broken, Event, Node};
 use crate::delivery::{Arrival, Delivery, IpVersion};
-use crate::health::{Health, Rules, State};
+use crate::grade::Grade;
+use crate::report::Report;
+use crate::service::Service;
 use crate::time::Time;
 
 /// Number of consecutive heartbeats before a delivery failure is declared. The peers' reports may be that old.
 const FALL: u8 = 3;
-/// Number of consecutive heartbeats before delivery counts as restored, so that slices move back only once. A host that
-/// fails again soon afterwards is held down for longer.
+/// Number of consecutive heartbeats before delivery counts as restored, so that slices move back only once.
 const RISE: u8 = 20;
-
-/// Creates the flap-damped state that tracks whether client traffic reaches this host.
-pub(super) fn new_delivery_health(heartbeat: Duration, has_failed: bool, now: Time) -> Health {
-    Health::with_state(rules(heartbeat), !has_failed, now)
-}
-
-fn rules(heartbeat: Duration) -> Rules {
-    Rules { interval: heartbeat, fall: FALL, rise: RISE }
-}
 
 /// Whether client traffic reaches this host.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct DeliveryState {
     /// The delivery probes that reach this host.
     pub probes: Delivery,
-    /// Whether client traffic reaches this host, based on `probes`. This is not serialised because it contains
-    /// timestamps and state exploration does not use probes.
-    #[serde(skip)]
-    pub health: Health,
+    pub has_failed: bool,
+    /// Number of consecutive heartbeats that have contradicted `has_failed`.
+    run: u8,
 }
 
 impl Node {
@@ -62,43 +51,65 @@ impl Node {
 
     /// Returns whether this host has concluded that it receives no client traffic.
     pub fn has_delivery_failure(&self) -> bool {
-        self.delivery.health.state() == State::Unhealthy
+        self.delivery.has_failed
     }
 
-    /// Carries the delivery state over to a new incarnation. The gap between incarnations does not count as a check
-    /// timeout.
-    pub(super) fn carry_over_delivery_health(&mut self, now: Time) {
-        self.delivery.health = self.delivery.health.clone().resume_with(rules(self.timing.heartbeat), now);
+    /// Returns whether some serving peer is allowed to run this service, passes its health check and receives VIP
+    /// traffic.
+    pub fn peer_can_serve(&self, service: &str) -> bool {
+        let can_serve = |service: &Service, report: &Report| {
+            !report.no_delivery
+                && !report.health_failures.contains_key(&service.name)
+                && service.may_run_on(&self.cluster, &report.host)
+        };
+        self.cluster.service(service).is_some_and(|it| self.serving_peers().any(|p| can_serve(it, &p.report)))
     }
 
     /// Updates the delivery state on every heartbeat.
     ///
     /// A joining host may not have heard from any peer yet, so it does not recover, and missing probes mean nothing. A fault that
     /// it has traced to itself does count. It would otherwise rejoin and acquire slices that it cannot serve.
-    pub(super) fn update_delivery_health(&mut self, now: Time) {
+    pub(super) fn update_delivery_failure(&mut self, now: Time) {
         let is_conclusive = self.serves() || self.delivery.probes.arrival == Arrival::Dropped;
-        let unreached = is_conclusive && self.only_peers_receive_traffic()
+        let is_unreached = |version| self.misses_all_probes(version) && self.peer_receives_traffic(version);
+        let yields = self.must_hand_over(now);
+        let has_fault = yields
+            || is_conclusive && IpVersion::BOTH.into_iter().any(is_unreached)
             || !self.serves() && self.has_delivery_failure();
-        let sees = !unreached || self.is_rule_disabled(Broken::ServeWithoutDelivery);
-        if self.delivery.health.record_check(now, sees).is_some() {
+        let has_fault = has_fault && !self.is_rule_disabled(Broken::ServeWithoutDelivery);
+        let it = &mut self.delivery;
+        it.run = if has_fault == it.has_failed { 0 } else { it.run + 1 };
+        // A host that yields has already waited for the peers' reports.
+        let is_confirmed = it.run >= if it.has_failed { RISE } else { FALL } || it.run > 0 && yields;
+        if is_confirmed {
+            (it.has_failed, it.run) = (has_fault, 0);
             self.agreement.stale = true;
             self.outbox.queue_broadcast();
-            self.emit(Event::DeliveryChanged { no_delivery: self.has_delivery_failure() });
+            self.emit(Event::DeliveryChanged { no_delivery: has_fault });
         }
+        let serves_some_clients = self.has_delivery_failure() && self.has_working_ip_version();
+        self.set_grade(Grade { serves_some_clients, ..self.connectivity.grade });
     }
 
-    /// Returns whether clients of some IP version reach another serving host but not this one.
-    fn only_peers_receive_traffic(&self) -> bool {
-        let missed = |version: &IpVersion| {
-            let mut others = self.serving_peers().peekable();
-            others.peek().is_some()
-                && others.all(|p| !self.delivery.probes.receives_from(&p.report.host, *version))
-        };
-        IpVersion::BOTH.iter().filter(|v| missed(v)).any(|v| self.peer_receives_traffic(*v))
+    /// Returns whether there are VIPs of an IP version for which nothing is known to be wrong.
+    fn has_working_ip_version(&self) -> bool {
+        let [v4, v6] = IpVersion::BOTH.map(|version| {
+            !self.misses_all_probes(version) && *self.connectivity.grade.probes.get(version) != Some(false)
+        });
+        if self.connectivity.is_dual_stack { v4 || v6 } else { v4 && v6 }
     }
 
+    fn misses_all_probes(&self, version: IpVersion) -> bool {
+        let mut others = self.serving_peers().peekable();
+        others.peek().is_some()
+            && others.all(|p| !self.delivery.probes.receives_from(&p.report.host, version))
+    }
+
+    /// Returns whether clients of an IP version reach a peer that can serve them.
     fn peer_receives_traffic(&self, version: IpVersion) -> bool {
-        self.serving_peers().filter(|p| !p.report.no_delivery).any(|other| {
+        let can_serve =
+            |p: &&Peer| !p.report.no_delivery || self.grade_of(&p.report.host).serves_some_clients;
+        self.serving_peers().filter(can_serve).any(|other| {
             let sees = |host: &str| other.report.delivery.receives_from(host, version);
             let sees_third =
                 || self.serving_peers().any(|p| p.report.host != other.report.host && sees(&p.report.host));
@@ -130,10 +141,9 @@ mod tests {
         for (arrival, fails) in [(Arrival::Dropped, true), (Arrival::Nothing, false)] {
             let mut node = host(&["a", "c"]);
             node.phase = Phase::Joining { since: NOW };
-            node.carry_over_delivery_health(NOW);
             let missing = ["a", "c"].map(|host| (host.into(), PerVersion { v4: true, v6: false }));
             node.set_delivery(Delivery { missing: missing.into(), arrival });
-            (0..FALL).for_each(|beat| node.update_delivery_health(NOW + ms(100) * beat.into()));
+            (0..FALL).for_each(|beat| node.update_delivery_failure(NOW + ms(100) * beat.into()));
             assert_eq!(node.has_delivery_failure(), fails, "{arrival:?}");
         }
     }

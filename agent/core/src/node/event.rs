@@ -81,8 +81,7 @@ pub enum Event {
     /// The service interface has received no frames from other hosts for too long. This host is rejoining.
     #[serde(rename = "deaf")]
     Isolated,
-    /// Too few peers acknowledge this host, and machines outside the cluster do not reply either. This host is
-    /// rejoining.
+    /// This host's router probes fail, and a peer may be better off. This host is rejoining.
     #[serde(rename = "unanswered")]
     Unreachable,
     /// A larger group of hosts is serving with a different config. This host is rejoining.
@@ -152,6 +151,11 @@ pub enum Event {
     /// All hosts have received the new config, and it is now in effect.
     #[serde(rename = "definition_changed")]
     ConfigChanged,
+    /// This process was stalled for at least half a lease. It is reported in addition to [`Event::Stalled`].
+    Paused {
+        /// Duration of the stall.
+        gap_ms: u64,
+    },
 }
 
 /// The reason why a host that is able to serve is not serving.

@@ -72,6 +72,8 @@ pub(super) struct Handover {
     pub stale: bool,
     /// Deadline for new owners to become ready for the slices that we are handing over.
     pub deadline: Option<Time>,
+    /// When the next wait for a paused host ends.
+    pub next_reset: Option<Time>,
 }
 
 impl Handover {
@@ -181,6 +183,8 @@ impl Node {
             self.handover.stale = true;
         }
         self.handover.stale |= self.connections.expire(now);
+        let next_reset = self.next_reset();
+        self.handover.stale |= core::mem::replace(&mut self.handover.next_reset, next_reset) != next_reset;
         self.handover.stale |= self.has_resumed_within(self.timing.lease)
             && self.handover.held.values().any(|held| !held.shared.is_empty());
         self.record_sessions(now);
@@ -270,8 +274,9 @@ impl Node {
                     true => SliceSet::new(),
                     false => held.all_relaying(),
                 };
-                next.shared = next.accepted.intersection(&shared.union(&relayed));
-                let known = next.shared.difference(&next.taking).difference(&relayed);
+                let unlisted = relayed.union(&self.paused_slices(service));
+                next.shared = next.accepted.intersection(&shared.union(&unlisted));
+                let known = next.shared.difference(&next.taking).difference(&unlisted);
                 next.successor = self.successor_slices(service, &known);
                 next.listed = self.lists_for(service, &next.successor);
             }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Checkpoint, ConntrackScan, Event, Staged};
 use crate::delivery::Delivery;
+use crate::grade::{Grade, ProbeState};
 use crate::probe_results::ProbeResults;
 use crate::report::{Claims, Extras, ReceivedReport, Report, ReportExtension, ServingRole, Stamp};
 use crate::slice_states::SliceStates;
@@ -141,12 +142,10 @@ pub enum Input {
         /// The MAC address of the replying machine, if there is one.
         by: Option<[u8; 6]>,
     },
-    /// Whether this host's own network path works, or `None` if that is unknown. This input is needed while
-    /// [`Node::needs_reachability_probe`](super::Node::needs_reachability_probe) returns true.
+    /// Occurs only in recordings of earlier releases, and is ignored.
     #[serde(rename = "Reached")]
     Reachability(Option<bool>),
-    /// Whether this host loses most incoming frames, or all from outside the cluster, while a peer that hears it may be
-    /// running. If so, it must not serve.
+    /// Occurs only in recordings of earlier releases, and is ignored.
     InboundLoss(bool),
     /// A host's [`Extras`] have changed. They apply from its next report onwards.
     Extras {
@@ -165,6 +164,23 @@ pub enum Input {
     },
     /// A peer whose own reports are outdated knows this host by a later stamp.
     LaterIncarnation(Stamp),
+    /// The result of this host's router probes has changed. A caller that does not probe can omit this input.
+    Probes(ProbeState),
+    /// A frame from a client or the router has arrived. This input is needed while
+    /// [`Node::wants_outside_frames`](super::Node::wants_outside_frames) returns true.
+    OutsideFrame {
+        /// Whether it came from, or through, the machine that this host probes.
+        is_from_target: bool,
+    },
+    /// A peer's grade has changed. It applies from its next report onwards.
+    Grade {
+        /// The peer.
+        host: String,
+        /// Its grade.
+        grade: Grade,
+    },
+    /// Like [`Input::Frame`], for a frame that a switch also sends on a blocked port. It does not end isolation.
+    SwitchFrame,
 }
 
 /// An action for the caller. Actions must be carried out in the order in which they are returned.

@@ -1,19 +1,21 @@
-//! Detects that this host receives nothing, in which case it must not take the silence of its peers for their failure.
+//! Takes this host out of the view while its network is at fault, and lets it rejoin afterwards.
+//!
+//! An isolated host holds no slices and says so in its reports, so that no peer waits for it.
 
 use core::mem::take;
 
 use serde::Serialize;
 
 use super::membership::Peer;
-use super::{Broken, Event, Node, Partition, Phase, Recipients};
+use super::{Broken, Event, Node, Phase, Recipients};
 use crate::time::Time;
 
 /// Whether frames from other machines reach this host.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Isolation {
-    /// When the service interface last received a frame from another host. This is advanced by any time spent stalled.
+    /// When the service interface last received a frame from another machine. This is advanced by any time spent stalled.
     pub last_frame: Time,
-    /// Whether no frame has been received in this incarnation.
+    /// Whether this host is out of the view. Every incarnation starts that way, until its first frame.
     pub isolated: bool,
 }
 
@@ -23,19 +25,14 @@ impl Node {
         self.isolation.isolated
     }
 
-    /// Returns whether this host is out of service because hardly any frames reach it.
-    pub fn cannot_receive(&self, now: Time) -> bool {
-        self.has_inbound_loss()
-            || self.is_isolated() && now.since(self.isolation.last_frame) >= self.timing.expiry() * 2
-    }
-
     /// Records that the service interface has received frames from other machines. A joining host starts listening on
     /// the first such frame.
     pub(super) fn handle_frame(&mut self, now: Time) {
         self.isolation.last_frame = now;
-        if self.is_held_down(now) {
+        if !self.isolation.isolated || self.must_stay_out(now) {
             return;
         }
+        self.connectivity.must_settle = false;
         if take(&mut self.isolation.isolated)
             && let Phase::Joining { since } = &mut self.phase
         {
@@ -46,49 +43,32 @@ impl Node {
         }
     }
 
-    /// Ends the incarnation if this host receives nothing although it considers several peers alive.
+    /// Leaves the view if this host must yield, or receives nothing although it considers several peers alive. One silent peer has
+    /// probably failed, but several do not fail at once.
     ///
-    /// If one peer goes silent, it is more likely that the peer has failed than that we are isolated. If all peers go
-    /// silent at once, or other machines do not reply either, then this host is isolated.
+    /// Returns whether that ended the incarnation.
     pub(super) fn restart_if_isolated(&mut self, now: Time) -> bool {
-        let hears_nothing = || {
-            let long = |p: &&Peer| p.alive && now >= p.back + self.timing.silence_timeout();
-            let silent = now.since(self.isolation.last_frame);
-            silent >= self.timing.silence_timeout()
-                && self.membership.peers.values().filter(long).count() >= 2
-                || silent >= self.timing.isolation_timeout()
-                    && self.membership.live_peers().next().is_none()
-                    && self.cluster.hosts.len() > 1
-        };
-        let isolated = !self.is_rule_disabled(Broken::ServeWhileIsolated)
+        let silence = self.timing.silence_timeout();
+        let is_established = |p: &&Peer| now >= p.back + silence;
+        let hears_nothing = now.since(self.isolation.last_frame) >= silence
+            && self.membership.live_peers().filter(is_established).count() >= 2;
+        let leaves = !self.is_rule_disabled(Broken::ServeWhileIsolated)
             && !self.isolation.isolated
-            && (self.hold_down.is_unreachable() || hears_nothing());
-        if !isolated {
+            && (hears_nothing || self.must_leave_view(now));
+        if !leaves {
             return false;
         }
         // Report this before the kernel has released its slices, so that no host has to expect a takeover from us.
         self.isolation.isolated = true;
+        self.record_network_fault(now);
         if !self.serves() {
-            self.record_connectivity_failure(now);
             self.outbox.queue_broadcast();
             return false;
         }
         self.publish(Recipients::All);
-        self.emit(if self.hold_down.is_unreachable() { Event::Unreachable } else { Event::Isolated });
-        self.record_connectivity_failure(now);
+        let has_failed = self.connectivity.grade.has_failed();
+        self.emit(if has_failed && !hears_nothing { Event::Unreachable } else { Event::Isolated });
         self.rejoin(now);
         true
-    }
-
-    /// Returns when the latest of the configured hosts that are silent now was last heard, or time zero if none of them ever was.
-    /// Such a host may hear this one and stand by for it.
-    ///
-    /// Returns `None` with [`Partition::Majority`], where it could not serve in place of a host that has a quorum.
-    pub fn silent_peer(&self, now: Time) -> Option<Time> {
-        let others = self.cluster.hosts.keys().filter(|host| **host != self.me);
-        let heard = others.map(|host| self.membership.peers.get(host).map(|peer| peer.heard));
-        let silent =
-            heard.filter(|heard| heard.is_none_or(|at| now.since(at) >= self.timing.silence_timeout()));
-        silent.map(Option::unwrap_or_default).max().filter(|_| self.partition == Partition::Serve)
     }
 }

@@ -86,7 +86,7 @@ impl Node {
         }
         if self.isolation.isolated {
             let hears = now.since(self.isolation.last_frame) < self.timing.silence_timeout();
-            return Some(match hears && self.is_held_down(now) {
+            return Some(match hears && self.must_stay_out(now) {
                 false => HoldReason::Isolated,
                 true if !self
                     .partition

@@ -13,7 +13,8 @@ use super::agreement::member;
 use super::config_groups::UnlistedHost;
 use super::lease::is_overdue;
 use super::peer_events::events_between;
-use super::{Broken, EARLY_HEARTBEAT_DIVISOR, Event, Node, Partition, Phase};
+use super::{Broken, Event, Node, Partition};
+use crate::grade::Grade;
 use crate::report::{Extras, HostState, ReceivedReport, Report, ReportExtension, Stamp};
 use crate::time::Time;
 
@@ -40,6 +41,8 @@ pub(super) struct Peer {
     pub stamp: Stamp,
     /// When the latest new report arrived. This is advanced by any time for which we have been stalled since.
     pub heard: Time,
+    /// The value of `heard` when the peer last reported that it was serving, or when it was first heard.
+    pub served_at: Time,
     /// The time since which the peer has been heard from without a gap as long as
     /// [`Timing::silence_timeout`](crate::time::Timing::silence_timeout).
     pub back: Time,
@@ -49,7 +52,7 @@ pub(super) struct Peer {
     /// Whether the peer was heard from within the expiry period.
     pub alive: bool,
     /// Whether the peer was alive when our previous incarnation ended and has not been alive since.
-    lost: bool,
+    pub lost: bool,
     /// Whether we have received nothing from the peer since we started listening.
     pub unheard: bool,
     /// Sequence number of our report, in this incarnation, that the peer's latest report acknowledges.
@@ -81,6 +84,7 @@ impl Peer {
             stamp: report.stamp,
             report,
             heard: now - silent,
+            served_at: now - silent,
             alive,
             basis,
             constant_since,
@@ -88,6 +92,11 @@ impl Peer {
             back: Time::default(),
             ..Peer::default()
         }
+    }
+
+    /// Returns whether the peer has acknowledged a report that is at most `limit` old.
+    pub(super) fn has_acked_within(&self, now: Time, limit: Duration) -> bool {
+        self.basis.is_some_and(|basis| now.since(basis) <= limit)
     }
 
     /// Returns our acknowledgement of the peer's reports.
@@ -108,6 +117,8 @@ pub(super) struct Membership {
     pub extensions: BTreeMap<String, ReportExtension>,
     /// The fields that protocol version 9 added to those.
     pub extras: BTreeMap<String, Extras>,
+    /// The grades of the hosts with protocol version 10.
+    pub grades: BTreeMap<String, Grade>,
     /// Hosts in this cluster that are not listed in our config.
     pub unlisted_hosts: BTreeMap<String, UnlistedHost>,
 }
@@ -177,6 +188,8 @@ impl Node {
             false => 0,
         };
         let was_alive = old.filter(|o| o.alive && isolated).map(|o| Arc::clone(&o.report));
+        let served_at = old.filter(|_| !report.state.is_serving()).map_or(now, |o| o.served_at);
+        self.record_peer_contact(&report.host);
         if back.is_none() {
             self.orphans.clear_lists_from(&report.host, self.stamp.seq + 1);
             self.handover.stale = true;
@@ -189,6 +202,7 @@ impl Node {
             report,
             stamp,
             heard: now,
+            served_at,
             back: back.unwrap_or(now),
             overdue_contacts,
             alive,
@@ -272,41 +286,6 @@ impl Node {
             (peer.basis, peer.heard_majority) = (None, None);
         }
         self.secrets.unauthenticated.clear();
-    }
-
-    /// Compensates for time during which this host was stalled. That time counts neither as peer silence nor as
-    /// listening, because the peers' reports may be queued in our sockets, or still in flight if both sides were
-    /// stalled.
-    pub(super) fn compensate_for_stall(&mut self, gap: Duration) {
-        let slept = gap.saturating_sub(self.timing.heartbeat);
-        if slept.is_zero() {
-            return;
-        }
-        let unlisted = self.membership.unlisted_hosts.values_mut().map(|unlisted| &mut unlisted.heard);
-        for heard in self.membership.peers.values_mut().map(|peer| &mut peer.heard).chain(unlisted) {
-            *heard = (*heard + slept).min(self.last_step);
-        }
-        self.quorum.majority_heard = (self.quorum.majority_heard + slept).min(self.last_step);
-        if slept > self.timing.heartbeat / 2 {
-            self.last_stall = Some(self.last_step);
-            // Occasional short delays must not mask isolation.
-            self.isolation.last_frame = (self.isolation.last_frame + slept).min(self.last_step);
-            // Reports from the stall are queued in our sockets. Read them first, so that the next heartbeat
-            // acknowledges them.
-            let soon = self.timing.heartbeat / EARLY_HEARTBEAT_DIVISOR + self.timing.heartbeat / 10;
-            self.next_heartbeat = self.next_heartbeat.max(self.last_step + soon);
-        }
-        let other_version =
-            self.other_versions.peers.values_mut().filter_map(|other_version| other_version.heard.as_mut());
-        for time in other_version.chain(self.joining.candidate_since.as_mut()) {
-            *time = (*time + slept).min(self.last_step);
-        }
-        let listens = self.is_rule_disabled(Broken::StallCountsAsListening);
-        if let Phase::Joining { since } = &mut self.phase
-            && !listens
-        {
-            *since = (*since + slept).min(self.last_step);
-        }
     }
 
     /// Marks hosts as down if they have been silent for too long.

@@ -12,8 +12,8 @@
 //!
 //! `membership` tracks the peers and `agreement` maintains the view. `handover` moves slices, while `connections` and
 //! `orphans` manage their connections. `lease` limits how long the kernel may keep serving on its own, and `policy`
-//! defines what each side of a partition may do. `joining` decides when a host may start serving, while `isolation`,
-//! `hold_down` and `delivery` decide when it must stop. Each module defines its own part of the state. This file combines
+//! defines what each side of a partition may do. `joining` decides when a host may start serving, while `yielding`,
+//! `isolation` and `delivery` decide when it must stop. `pauses` covers hosts that are frozen for a while. Each module defines its own part of the state. This file combines
 //! the parts, dispatches inputs and returns actions.
 
 mod admin;
@@ -21,10 +21,10 @@ mod agreement;
 mod checkpoint;
 mod config_groups;
 mod connections;
+mod damper;
 mod delivery;
 mod event;
 mod handover;
-mod hold_down;
 mod io;
 mod isolation;
 mod joining;
@@ -36,6 +36,7 @@ mod mutation;
 mod name_conflicts;
 mod orphans;
 mod outbox;
+mod pauses;
 mod peer_events;
 mod policy;
 mod probe_results;
@@ -46,6 +47,7 @@ mod status;
 #[cfg(test)]
 mod testing;
 mod versions;
+mod yielding;
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -63,7 +65,6 @@ pub use self::connections::{ConnectionTracking, ConntrackScan};
 use self::delivery::DeliveryState;
 pub use self::event::{Event, HoldReason};
 use self::handover::Handover;
-use self::hold_down::HoldDown;
 pub use self::io::{Action, Change, Input, Recipients};
 use self::isolation::Isolation;
 use self::joining::Joining;
@@ -83,6 +84,8 @@ pub use self::renumber::Rename;
 use self::secrets::OtherSecrets;
 pub use self::status::{HostStatus, ServiceStatus, Status};
 use self::versions::OtherVersions;
+use self::yielding::Connectivity;
+pub use self::yielding::LOSSY_PEER_TIMEOUT;
 use crate::probe_results::ProbeResults;
 use crate::report::Stamp;
 use crate::slices::SliceSet;
@@ -142,7 +145,7 @@ pub struct Node {
     quorum: Quorum,
     handover: Handover,
     delivery: DeliveryState,
-    hold_down: HoldDown,
+    connectivity: Connectivity,
     checkpoints: Checkpoints,
     name_conflicts: NameConflicts,
     secrets: OtherSecrets,
@@ -160,6 +163,8 @@ pub struct Node {
     /// When this agent was last stalled.
     #[serde(skip)]
     last_stall: Option<Time>,
+    /// Whether this agent has been stalled and sends no report before its next heartbeat.
+    is_catching_up: bool,
     staged: Option<Box<Staged>>,
     /// Number of configs that have taken effect but that the kernel has not been set up for yet.
     uninstalled_configs: u32,
@@ -213,14 +218,6 @@ impl Node {
             agreement: Agreement { stale: true, ..Agreement::default() },
             handover: Handover { held: leftover, stale: true, ..Handover::default() },
             connections: Connections::new(follow),
-            delivery: DeliveryState {
-                health: delivery::new_delivery_health(timing.heartbeat, false, now),
-                ..DeliveryState::default()
-            },
-            hold_down: HoldDown {
-                stability: hold_down::initial_stability(&timing, now),
-                ..HoldDown::default()
-            },
             last_step: now,
             next_heartbeat: now,
             ..Node::default()
@@ -261,7 +258,9 @@ impl Node {
         self.check_lease(now, gap);
         // These inputs only store a value, which the next step acts on.
         match input {
-            Input::Frame if !self.isolation.isolated => return self.isolation.last_frame = now,
+            Input::Frame | Input::SwitchFrame if !self.isolation.isolated => {
+                return self.isolation.last_frame = now;
+            }
             Input::Renewed { until } => return self.lease.renewed(until),
             Input::Sent { at } => return self.lease.sent(at),
             // The report that carried these fields follows as the next input.
@@ -270,6 +269,10 @@ impl Node {
                 return drop(self.membership.extensions.insert(host, more));
             }
             Input::Extras { host, extras } => return self.membership.extras.extend([(host, extras)]),
+            Input::Grade { host, grade } => {
+                self.agreement.stale = true;
+                return self.membership.grades.extend([(host, grade)]);
+            }
             _ => {}
         }
         self.last_step = now;
@@ -280,7 +283,11 @@ impl Node {
             | Input::Renewed { .. }
             | Input::Sent { .. }
             | Input::ReportExtension { .. }
-            | Input::Extras { .. } => {}
+            | Input::Extras { .. }
+            | Input::Grade { .. }
+            | Input::SwitchFrame
+            | Input::Reachability(_)
+            | Input::InboundLoss(_) => {}
             Input::Frame => self.handle_frame(now),
             Input::ReportsReceived(reports) => {
                 reports.into_iter().for_each(|report| self.handle_report(now, report))
@@ -310,8 +317,8 @@ impl Node {
             Input::ConfigInstalled => self.handle_config_installed(),
             Input::Scanned(scan) => self.handle_scan(&scan),
             Input::ConnectionsListed { host, round, slices } => self.handle_list(host, round, &slices),
-            Input::Reachability(answered) => self.set_reachability(answered),
-            Input::InboundLoss(loss) => self.set_inbound_loss(loss),
+            Input::Probes(state) => self.set_probes(now, state),
+            Input::OutsideFrame { is_from_target } => self.handle_outside_frame(now, is_from_target),
             Input::Mac(mac) => {
                 if core::mem::replace(&mut self.mac, mac) != mac {
                     self.outbox.queue_broadcast();
@@ -343,8 +350,8 @@ impl Node {
         let isolated = may_be_isolated.then(|| self.isolation.last_frame + silence);
         let (lists, ends) = (self.orphans.deadline(), self.connections.deadline());
         let alone = Some(self.may_decide_alone_at());
-        let moves =
-            [self.handover.retry_at, self.handover.deadline, self.handover.relay_until, lists, ends, alone];
+        let Handover { retry_at, deadline, relay_until, next_reset, .. } = self.handover;
+        let moves = [retry_at, deadline, relay_until, next_reset, lists, ends, alone];
         let all = [phase, self.lease_end(), isolated].into_iter().chain(moves).flatten().chain(peers);
         // Deadlines that have already passed are handled on the next input or heartbeat.
         all.filter(|&t| t > self.last_step).fold(self.next_heartbeat, Time::min)
@@ -384,16 +391,12 @@ impl Node {
             _ => Event::LeaseExpired,
         };
         // An agent that was stalled itself cannot tell how late the acknowledgements were.
-        let was_awake = self.last_stall.is_none_or(|at| now.since(at) > self.timing.lease);
-        // The lease also expires when the peers have failed, possibly while the previous agent was running. That is not
-        // a connectivity problem on this host.
-        let is_heard =
-            |p: &Peer| p.alive && p.acked_seq.is_some() && now.since(p.heard) < self.timing.silence_timeout();
-        let hears = self.membership.peers.values().any(is_heard);
-        // Nor is this host at fault if a majority acknowledges promptly but some of its hosts are on probation.
-        let waits = self.partition == Partition::Majority && !self.needs_reachability_probe(now);
-        if why == Event::LeaseExpired && was_awake && hears && !waits && gap < self.timing.silence_timeout() {
-            self.record_connectivity_failure(now);
+        let was_awake =
+            !self.has_stalled(now) && self.last_stall.is_none_or(|at| now.since(at) > self.timing.lease);
+        if was_awake && self.unresponsive_peers(now).next().is_some() {
+            self.record_network_fault(now);
+        } else if !was_awake {
+            self.connectivity.damper.record_fault(now);
         }
         self.emit(why);
         self.rejoin(now);
@@ -421,14 +424,12 @@ impl Node {
         self.agreement.reset();
         self.handover.deadline = None;
         self.holds.clear();
-        self.carry_over_delivery_health(now);
-        self.carry_over_stability(now);
         self.quorum = Quorum { majority_heard: now, ..Quorum::default() };
         self.orphans.reset();
         self.lease = lease::Lease::default();
         self.isolation.isolated = self.cluster.hosts.len() > 1;
         self.outbox.clear();
-        self.next_heartbeat = now + self.timing.heartbeat;
+        self.next_heartbeat = self.next_heartbeat.max(now + self.timing.heartbeat);
         self.save_checkpoint();
         self.apply(self.connections_only_states());
         self.emit(Event::Started { incarnation });
@@ -447,14 +448,13 @@ impl Node {
     fn step(&mut self, now: Time, hears: bool) {
         let beat = self.is_heartbeat_due(now, hears);
         if beat {
-            self.next_heartbeat = now + self.timing.heartbeat;
+            (self.next_heartbeat, self.is_catching_up) = (now + self.timing.heartbeat, false);
         }
         self.expire(now);
         self.update_majority_contact(now);
+        self.update_connectivity(now, beat);
         if beat {
-            self.end_damping_if_needed(now);
-            self.update_delivery_health(now);
-            self.update_stability(now);
+            self.update_delivery_failure(now);
         }
         self.try_apply_staged(now);
         if self.restart_if_isolated(now) {

@@ -79,6 +79,10 @@ rules! {
     "lone-hosts" => IgnoreLoneHosts,
     /// A host rejoins immediately after a connectivity problem.
     "aside" => NoHoldDown,
+    /// A host sends reports right after a pause, before it has heard from its peers again.
+    "catching-up" => ReportsAfterPause,
+    /// A silent host's connections are reset as soon as its slices are taken over.
+    "reset-wait" => ResetsAtOnce,
     /// A host keeps its slices even if it receives no client traffic.
     "blindness" => ServeWithoutDelivery,
     /// With [`super::Partition::Majority`], acknowledgements count immediately, without a probation period.

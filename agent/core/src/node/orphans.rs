@@ -27,6 +27,8 @@ pub(super) struct Orphans {
     slices: Claims,
     /// When `slices` is cleared. A client that stays idle until then does not get a reset.
     until: Time,
+    /// The last heartbeat of the latest host that the previous agent saw fail. The checkpoint does not say which host's slices these are.
+    pub(super) inherited_failure: Option<Time>,
     /// For each host, the subset of `slices` that it has listed since we became the owner.
     pub(super) listed: BTreeMap<String, Claims>,
     /// The current request round. It increases whenever we release slices, which invalidates lists requested earlier.
@@ -71,8 +73,8 @@ impl Orphans {
 
     /// Resets the state for a new incarnation, keeping the orphaned slices and dropping all lists.
     pub(super) fn reset(&mut self) {
-        let (slices, until) = (core::mem::take(&mut self.slices), self.until);
-        *self = Orphans { slices, until, ..Orphans::default() };
+        let Orphans { slices, until, inherited_failure, .. } = core::mem::take(self);
+        *self = Orphans { slices, until, inherited_failure, ..Orphans::default() };
     }
 
     /// Drops all lists after a config change, because they were built for different ports.
@@ -136,7 +138,7 @@ fn slices_for_host<'a>(claims: &'a BTreeMap<String, Claims>, host: &str, service
 impl Node {
     /// Records that a host has failed and that the connections in its slices are lost.
     pub(super) fn record_host_failure(&mut self, now: Time, report: &Report) {
-        for claims in [&report.claims, &report.moving].into_iter().chain(report.relayed.values()) {
+        for claims in report.connection_slices() {
             for (service, slices) in claims.iter().filter(|(service, _)| self.connections.is_tracked(service))
             {
                 self.orphans.slices.entry(service.clone()).or_default().union_with(slices);

@@ -77,7 +77,7 @@ impl Outbox {
 impl Node {
     /// Sends the queued reports.
     pub(super) fn flush_outbox(&mut self) {
-        if matches!(self.phase, Phase::Starting | Phase::Left) {
+        if self.is_catching_up || matches!(self.phase, Phase::Starting | Phase::Left) {
             return self.outbox.clear();
         }
         let wanted = self.outbox.to_all || self.outbox.to.len() > MAX_UNICAST_RECIPIENTS;

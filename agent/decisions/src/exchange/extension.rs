@@ -1,10 +1,11 @@
-//! Encodes the body fields added in protocol versions 8 and 9 ([`ReportExtension`], [`Extras`], then any faults) so that
+//! Encodes the body fields added in protocol versions 8 to 10 ([`ReportExtension`], [`Extras`], the faults, then the [`Grade`]) so that
 //! version 7 hosts ignore them.
 //!
 //! A body lists the 8-byte run IDs of the other agents that its sender has heard from, and a version 7 host only looks
 //! for its own ID there. The entries after [`MARK`] in that list can therefore carry an extension. It consists of a
 //! 2-byte little-endian content length, followed by the postcard-encoded content and zero padding.
 
+use onemac_core::grade::Grade;
 use onemac_core::report::{Extras, ReportExtension};
 
 use super::body::RunId;
@@ -14,21 +15,14 @@ use crate::faults::EncodedFault;
 const MARK: RunId = *b"onemac+8";
 
 /// All extension fields that a host adds to its reports.
-pub type Additions = (ReportExtension, Extras, Vec<EncodedFault>);
+pub type Additions = (ReportExtension, Extras, Vec<EncodedFault>, Grade);
 
 /// Appends the extension to a body's list of run IDs.
 pub fn append(mut runs: Vec<RunId>, more: &Additions) -> Vec<RunId> {
     if *more == Additions::default() {
         return runs;
     }
-    // An empty list of faults is omitted. A field added after it will need the list to be present.
-    let content = match more {
-        (extension, extras, faults) if faults.is_empty() => {
-            postcard::to_extend(&(extension, extras), vec![0; 2])
-        }
-        all => postcard::to_extend(all, vec![0; 2]),
-    };
-    let content = content.unwrap_or_default();
+    let content = postcard::to_extend(more, vec![0; 2]).unwrap_or_default();
     let length = (content.len() - 2) as u16;
     let bytes = [&length.to_le_bytes(), &content[2..]].concat();
     runs.push(MARK);
@@ -49,7 +43,8 @@ pub fn decode(list: &[RunId]) -> Additions {
     // A later release may have appended more fields.
     let Some(Ok((more, rest))) = content.map(postcard::take_from_bytes) else { return Additions::default() };
     let (extras, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-    (more, extras, postcard::from_bytes(rest).unwrap_or_default())
+    let (faults, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+    (more, extras, faults, postcard::from_bytes(rest).unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -58,9 +53,14 @@ mod tests {
 
     #[test]
     fn extension_round_trips_and_preserves_run_ids() {
+        let grade = Grade { is_held_down: true, ..Grade::default() };
         let extras = Extras { self_check_failed: true, ..Extras::default() };
-        let more =
-            (ReportExtension { protocol_version: 9, ..ReportExtension::default() }, extras, vec![vec![5]]);
+        let more = (
+            ReportExtension { protocol_version: 9, ..ReportExtension::default() },
+            extras,
+            vec![vec![5]],
+            grade,
+        );
         let runs = vec![[1; 8], [2; 8]];
         let list = append(runs.clone(), &more);
         assert_eq!(list[..2], runs);
@@ -78,19 +78,31 @@ mod tests {
         let mut cell = [0xff; 8];
         cell[..2].copy_from_slice(&(content.len() as u16).to_le_bytes());
         cell[2..][..content.len()].copy_from_slice(&content);
-        assert_eq!(decode(&[MARK, cell]), (more, Extras::default(), Vec::new()));
+        assert_eq!(decode(&[MARK, cell]), (more, Extras::default(), Vec::new(), Grade::default()));
     }
 
     #[test]
-    fn faults_are_appended_only_if_there_are_any() {
-        let bytes = |faults| {
-            let extension = ReportExtension { protocol_version: 9, ..ReportExtension::default() };
-            append(Vec::new(), &(extension, Extras::default(), faults)).concat()
+    fn v9_extension_has_no_grade_and_may_omit_the_faults() {
+        let faults_of = |bytes: &[u8]| {
+            let (extension, _, faults, grade) = decode(bytes.as_chunks().0);
+            assert_eq!((extension.protocol_version, grade), (9, Grade::default()));
+            faults
         };
-        assert_eq!(bytes(Vec::new()), b"onemac+8\x0a\0\x09\0\0\0\0\0\0\0\0\0\0\0\0\0");
+        assert!(faults_of(b"onemac+8\x0a\0\x09\0\0\0\0\0\0\0\0\0\0\0\0\0").is_empty());
         assert_eq!(
-            bytes(vec![vec![5], vec![2, 7]]),
-            b"onemac+8\x10\0\x09\0\0\0\0\0\0\0\0\0\x02\x01\x05\x02\x02\x07\0\0\0\0\0\0"
+            faults_of(b"onemac+8\x10\0\x09\0\0\0\0\0\0\0\0\0\x02\x01\x05\x02\x02\x07\0\0\0\0\0\0"),
+            [vec![5], vec![2, 7]]
+        );
+    }
+
+    #[test]
+    fn grade_follows_the_v9_fields() {
+        let extension = ReportExtension { protocol_version: 10, ..ReportExtension::default() };
+        let probes = onemac_core::delivery::PerVersion { v4: Some(true), v6: None };
+        let grade = Grade { probes, is_held_down: true, serves_some_clients: false };
+        assert_eq!(
+            append(Vec::new(), &(extension, Extras::default(), Vec::new(), grade)).concat(),
+            b"onemac+8\x10\0\x0a\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0"
         );
     }
 }

@@ -13,7 +13,6 @@ mod body;
 mod extension;
 mod fragments;
 mod heartbeat;
-mod loss;
 mod peer;
 mod relaying;
 #[cfg(test)]
@@ -25,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use onemac_core::node::{LARGE_CLUSTER, Recipients};
-use onemac_core::report::{HostState, Report, ServingRole, Stamp};
+use onemac_core::report::{HostState, Report, Stamp};
 use onemac_core::time::{Time, Timing};
 
 pub use self::body::RunId;
@@ -191,13 +190,10 @@ impl Exchange {
         self.peers.get(host)?.frame
     }
 
-    /// Returns the serving hosts whose latest heartbeat is still waiting for its body, each with its arrival time.
-    pub(crate) fn undelivered_heartbeats(&self) -> impl Iterator<Item = (&str, Time)> {
-        self.others.iter().filter_map(|host| {
-            let peer = self.peers.get(host).filter(|peer| peer.proven && !peer.delivered)?;
-            let is_serving = peer.heartbeat.as_ref()?.part == ServingRole::Serving;
-            is_serving.then_some((host.as_str(), peer.last_received()?))
-        })
+    /// Returns whether more than a quarter of the running peers were missing this host's frames when it sent its last
+    /// heartbeat, although its other messages reached them.
+    pub(crate) fn peers_miss_frames(&self) -> bool {
+        self.peers_miss_frames
     }
 
     /// Builds the messages for a report, or returns `None` if it is too large.
@@ -298,18 +294,24 @@ impl Exchange {
         changes
     }
 
-    /// Detects hosts that receive our heartbeats but keep missing our body, which suggests a small MTU.
+    /// Detects hosts that receive our heartbeats but keep missing our body, which suggests a small MTU. Each of their
+    /// heartbeats counts once, so a host that has paused does not seem to keep asking.
     fn detect_small_mtu(&mut self, now: Time) {
-        for peer in self.peers.values_mut() {
-            let lately = happened_lately(&self.timing, now, peer.last_received());
-            let misses = peer.proven && lately && peer.missing_from(self.tag) == Some(Missing::Body);
+        for peer in self.peers.values_mut().filter(|peer| peer.last_received() >= Some(self.last_sent)) {
+            let misses = peer.proven && peer.missing_from(self.tag) == Some(Missing::Body);
             peer.missed = if misses { peer.missed.saturating_add(1) } else { 0 };
             if peer.missed >= TRIES {
                 peer.small_mtu_until = Some(now + SMALL_MTU_PERIOD);
-                peer.is_mtu_doubtful = false;
             }
-            peer.is_mtu_doubtful |= peer.reception.is_intermittent(now);
         }
+    }
+
+    fn detect_missed_frames(&mut self, now: Time) {
+        let running =
+            || self.peers.values().filter(|it| it.proven && self.is_recent(now, it.last_received()));
+        let misses =
+            |peer: &&Peer| matches!(peer.missing_from(self.tag), Some(Missing::Frames | Missing::Direct));
+        self.peers_miss_frames = running().filter(misses).count() * 4 > running().count();
     }
 
     /// Returns the size in bytes of the largest message that reaches all hosts.
@@ -319,7 +321,7 @@ impl Exchange {
 
     /// Returns the hosts that large messages do not reach.
     pub fn small_mtu_hosts(&self, now: Time) -> impl Iterator<Item = &str> {
-        let is_narrow = move |peer: &Peer| Some(now) < peer.small_mtu_until && !peer.is_mtu_doubtful;
+        let is_narrow = move |peer: &Peer| Some(now) < peer.small_mtu_until;
         self.peers.iter().filter(move |(_, peer)| is_narrow(peer)).map(|(host, _)| host.as_str())
     }
 
@@ -432,9 +434,6 @@ impl Exchange {
             // Our body shows the sender that we know its run ID. It can then prove that its messages were sent during
             // our run.
             self.body_sent = false;
-        }
-        if is_news && peer.proven {
-            peer.reception.record(now, header.stamp, peer.missing_from(self.tag), &self.timing);
         }
         let had_body = known.is_some() && known == peer.body.as_ref().map(|body| body.digest);
         let report = peer.take_report(now, self.timing.expiry());

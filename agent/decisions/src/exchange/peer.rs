@@ -10,7 +10,6 @@ use super::body::{Body, Digest, RunId};
 use super::extension::{self, Additions};
 use super::fragments::PartialBody;
 use super::heartbeat::{Heartbeat, Missing, tag};
-use super::loss::Reception;
 use crate::message::MAX_PAYLOAD_LEN;
 
 /// Identifies a report that was passed to the core.
@@ -66,13 +65,10 @@ pub struct Peer {
     pub frame: Option<Time>,
     pub datagram: Option<Time>,
     pub relayed: Option<Time>,
-    pub reception: Reception,
     /// Number of our consecutive heartbeats for which the host was missing our body.
     pub missed: u8,
     /// The time until which the host gets only small messages, because large ones do not reach it.
     pub small_mtu_until: Option<Time>,
-    /// Whether packet loss is the more likely reason why they did not.
-    pub is_mtu_doubtful: bool,
     /// The messages that the host is missing according to its latest heartbeat, sorted by sender tag.
     pub missing: Vec<(u16, Missing)>,
 }
@@ -96,10 +92,8 @@ impl Peer {
             frame: None,
             datagram: None,
             relayed: None,
-            reception: Reception::default(),
             missed: 0,
             small_mtu_until: None,
-            is_mtu_doubtful: false,
             missing: Vec::new(),
         }
     }

@@ -650,5 +650,10 @@ fn host_learns_previous_incarnation_from_delayed_other_version_message() {
 }
 
 fn additions() -> Additions {
-    (ReportExtension { protocol_version: 8, ..ReportExtension::default() }, Default::default(), Vec::new())
+    (
+        ReportExtension { protocol_version: 8, ..ReportExtension::default() },
+        Default::default(),
+        Vec::new(),
+        Default::default(),
+    )
 }

@@ -61,6 +61,11 @@ impl ReplyTracker {
         true
     }
 
+    /// Returns when the last request was sent.
+    pub fn asked(&self) -> Option<Time> {
+        self.asked
+    }
+
     /// Records a reply.
     pub fn record_reply(&mut self) {
         if self.open {

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use onemac_core::grade::Answered;
 use onemac_core::node::{Action, Input, Node, Recipients, StartParams};
 use onemac_core::report::{Claims, ReceivedReport, Report, ServingRole, Stamp};
 use onemac_core::slice_states::ServiceSlices;
@@ -191,6 +192,12 @@ fn describe(input: &Input) -> String {
             "this host loses most frames from outside the cluster, and a peer may take over".into()
         }
         Input::InboundLoss(false) => "incoming frames arrive again, or no peer can take over".into(),
+        Input::Probes(state) => format!("this host's router probes: {}", describe_probes(state.answered)),
+        Input::Grade { host, grade } => {
+            format!("the router probes of {host}: {}", describe_probes(grade.probes))
+        }
+        Input::OutsideFrame { .. } => "a frame from a client or the router arrived".into(),
+        Input::SwitchFrame => "the VIP interface received a control frame from the switch".into(),
         Input::Renewed { .. } => "the kernel applied the lease renewal".into(),
         Input::ProbeResults(_) => "new results from the ARP and NDP probes".into(),
         Input::VipProbeReply { by: None } => "no machine answers ARP or NDP for the VIPs".into(),
@@ -203,6 +210,13 @@ fn describe(input: &Input) -> String {
             format!("{host} supports protocol {}", more.protocol_version)
         }
     }
+}
+
+fn describe_probes(answered: Answered) -> String {
+    let word = |result: Option<bool>| {
+        result.map_or("unknown", |is_answered| if is_answered { "answered" } else { "failing" })
+    };
+    format!("IPv4 {}, IPv6 {}", word(answered.v4), word(answered.v6))
 }
 
 fn service_label(service: &Option<String>) -> &str {

@@ -30,6 +30,8 @@ pub enum Exclusion {
     Check,
     /// A service that must run on the same host cannot be served there.
     LinkedService,
+    /// The host has had repeated network faults, and waits before it takes slices from a peer.
+    HeldDown,
     Standby,
     /// The host is not a serving member of the cluster, or the reason is one that only a later release knows.
     #[serde(other)]

@@ -9,6 +9,7 @@ use crate::control::server::ControlRequest;
 use crate::daemon::signals::Signals;
 use crate::gossip::socket::{Datagram, Incoming};
 use crate::kernel::PathState;
+use crate::kernel::frame_watch::Sender;
 use crate::kernel::netfilter::Committed;
 use crate::util::clock::Alarm;
 use crate::util::error::Failure;
@@ -30,7 +31,7 @@ pub enum Notice {
     /// A message body received through chitchat.
     GossipBody(Vec<u8>),
     /// A frame has arrived from some other machine. This is only sent while no messages are being received.
-    Frame,
+    Frame(Sender),
     /// State of the packet path: whether clients can reach this host, and through which interface.
     Path(PathState),
     Committed(Committed),
@@ -46,7 +47,7 @@ pub enum Notice {
 /// The channels and signals that produce notices.
 pub struct NoticeSources {
     pub bodies: mpsc::UnboundedReceiver<Vec<u8>>,
-    pub frames: mpsc::Receiver<()>,
+    pub frames: mpsc::Receiver<Sender>,
     pub path: watch::Receiver<PathState>,
     pub commits: mpsc::UnboundedReceiver<Committed>,
     pub questions: mpsc::Receiver<ControlRequest>,
@@ -73,7 +74,7 @@ impl NoticeSources {
         });
         stream::select_all([
             stream::poll_fn(move |cx| bodies.poll_recv(cx)).map(Notice::GossipBody).boxed_local(),
-            queue(frames).map(|()| Notice::Frame).boxed_local(),
+            queue(frames).map(Notice::Frame).boxed_local(),
             paths.boxed_local(),
             commits.chain(stream::iter([no_commits])).boxed_local(),
             queue(questions).map(Notice::Request).boxed_local(),

@@ -126,7 +126,7 @@ impl Driver {
                 state == HostState::Leaving || self.relay.is_lingering(now),
             );
         }
-        if self.housekeeping.tick(now, &self.context, &self.kernel, state == HostState::Serving) {
+        if self.housekeeping.tick(now, &self.context, &self.kernel, &self.agent) {
             self.transports.update_rejection_counts(now, &mut self.agent.frames);
             self.files.checkpoint.retry_write();
             let wait = self.stop_wait(now);

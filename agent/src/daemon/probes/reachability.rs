@@ -5,28 +5,27 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_config::ClusterConfig;
-use onemac_core::delivery::IpVersion;
+use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
-use onemac_decisions::reachability::Traffic;
+use onemac_decisions::delivery::versions;
+use onemac_decisions::reachability::ClientFrame;
 use onemac_rules::MacAddr;
 
 use super::resolution::{ProbeContext, ReceivedFrame};
 use super::sockets::LocalAddresses;
-use super::targets::{self, Neighbours};
-use super::{Probes, tap, version_of};
+use super::{Probes, tap, targets, version_of};
 use crate::daemon::context::Context;
 use crate::kernel::discovery::{parse_request, request};
 use crate::kernel::packet::PacketSocket;
 use crate::kernel::{Kernel, PathState};
 
-/// Interval at which the list of targets is updated.
+/// Interval at which the list of routers is updated.
 const UPDATE: Duration = Duration::from_millis(100);
 
 /// The I/O state of the reachability probes.
 #[derive(Default)]
 pub(super) struct Prober {
-    neighbours: Neighbours,
     next_update: Time,
     /// Socket for client frames, open only while the agent needs them.
     clients: Option<PacketSocket>,
@@ -43,9 +42,8 @@ impl Probes {
         kernel: &Kernel,
     ) {
         let config = &context.config;
-        self.update_targets(now, config, agent, path, kernel);
-        let is_due = agent.is_probing_due(now);
-        if is_due {
+        self.update_routers(now, config, agent, path, kernel);
+        if agent.is_probing_due(now) {
             self.resolution.read(&ProbeContext {
                 now,
                 context,
@@ -57,35 +55,30 @@ impl Probes {
         }
         for heard in self.resolution.take_received() {
             match heard {
-                ReceivedFrame::Reply(address, mac) => agent.reachability.handle_reply(now, address, mac.0),
+                ReceivedFrame::Reply(address, mac) => agent.reachability.handle_reply(address, mac.0),
                 ReceivedFrame::PeerArp(host) => agent.handle_peer_arp(now, &host),
             }
         }
-        if !is_due {
-            return;
-        }
         for frame in self.prober.clients.iter().flat_map(tap::frames) {
-            let source = frame.get(6..).and_then(|rest| rest.first_chunk().copied());
-            let source = source.filter(|mac| *mac != path.mac && !targets::is_host(config, agent, *mac));
-            if let Some(traffic) =
-                source.and_then(|mac| client_traffic(&frame, mac, path.mac, config, &self.own))
-            {
-                agent.reachability.observe(traffic);
+            let frame = client_frame(&frame, path.mac, config, &self.own);
+            if let Some(frame) = frame.filter(|it| !targets::is_host(config, agent, it.mac)) {
+                agent.reachability.handle_client_frame(frame);
             }
         }
-        for probe in agent.probe(now) {
+        let probes = if agent.is_probing_due(now) { agent.probe(now) } else { Vec::new() };
+        for probe in probes {
             let own = self.own.address(version_of(&probe.target), &config.vips);
             let from = own.map(|own| (MacAddr(path.mac), own));
             self.resolution.send(from.and_then(|from| request(from, probe.target, probe.mac.map(MacAddr))));
         }
-        let is_wanted = agent.reachability.wants_traffic();
+        let is_wanted = agent.wants_client_frames(now);
         self.prober.clients.take_if(|socket| !is_wanted || !socket.is_bound_to(path.index));
         if is_wanted && self.prober.clients.is_none() {
             self.prober.clients = tap::open_with_requests(path.index, tap::client_mac(config, path.mac)).ok();
         }
     }
 
-    fn update_targets(
+    fn update_routers(
         &mut self,
         now: Time,
         config: &ClusterConfig,
@@ -98,46 +91,34 @@ impl Probes {
         }
         self.prober.next_update = now + UPDATE;
         let mut routers = targets::routers(config, kernel.return_path.next_hops());
-        let mut neighbours = Vec::new();
-        // Neighbours are only used for the self-check, which a single-host cluster never needs.
-        if config.hosts.len() > 1 && agent.reachability.needs_neighbours() {
-            self.prober.neighbours.refresh(now, &path.name);
-            neighbours =
-                self.prober.neighbours.non_members(config, |mac| targets::is_host(config, agent, mac));
-            neighbours.retain(|neighbour| !routers.contains(neighbour));
-        }
-        let can_probe =
-            |target: &IpAddr| path.carrier && self.own.address(version_of(target), &config.vips).is_some();
         // Routers may ignore a probe from outside their subnet, which would look like an outage.
         routers.retain(|router| self.own.is_on_link(*router) || !targets::is_in_vip_subnet(config, *router));
-        routers.retain(can_probe);
-        neighbours.retain(can_probe);
-        agent.reachability.set_targets(&routers, &neighbours);
-        for version in IpVersion::BOTH {
-            kernel
-                .return_path
-                .set_cut_off(version, agent.reachability.is_cut_off(now, version == IpVersion::V6));
-        }
+        let [v4, v6] = IpVersion::BOTH.map(|version| {
+            path.carrier
+                && versions(&config.vips).contains(&version)
+                && self.own.address(version, &config.vips).is_some()
+        });
+        agent.reachability.set_routers(&routers, PerVersion { v4, v6 });
     }
 }
 
-/// Classifies a frame that a client, or its router, has sent towards a VIP.
-fn client_traffic(
+/// Parses a frame that a client, or its router, has sent towards a VIP.
+fn client_frame(
     frame: &[u8],
-    source: [u8; 6],
     own_mac: [u8; 6],
     config: &ClusterConfig,
     own: &LocalAddresses,
-) -> Option<Traffic> {
-    if let Some((_, target)) = parse_request(frame) {
-        let traffic = if target.is_ipv4() { Traffic::Arp(source) } else { Traffic::Local(source) };
-        return config.vips.contains(&target).then_some(traffic);
-    }
-    let client = match frame.get(12..14)? {
-        [0x08, 0x00] => IpAddr::from(*frame.get(26..)?.first_chunk::<4>()?),
-        [0x86, 0xdd] => IpAddr::from(*frame.get(22..)?.first_chunk::<16>()?),
+) -> Option<ClientFrame> {
+    let mac = frame.get(6..)?.first_chunk().copied().filter(|mac| *mac != own_mac)?;
+    let (sender, is_arp) = match (parse_request(frame), frame.get(12..14)?) {
+        (Some(((_, sender), target)), _) => {
+            config.vips.contains(&target).then_some((sender, target.is_ipv4()))?
+        }
+        _ if !tap::is_client_frame(frame, own_mac, config, own) => return None,
+        (_, [0x08, 0x00]) => (IpAddr::from(*frame.get(26..)?.first_chunk::<4>()?), false),
+        (_, [0x86, 0xdd]) => (IpAddr::from(*frame.get(22..)?.first_chunk::<16>()?), false),
         _ => return None,
     };
-    let traffic = if own.is_on_link(client) { Traffic::Local(source) } else { Traffic::Routed };
-    tap::is_client_frame(frame, own_mac, config, own).then_some(traffic)
+    let neighbour = Some(sender).filter(|it| own.is_on_link(*it) && !targets::is_member(config, *it));
+    Some(ClientFrame { mac, neighbour, is_arp })
 }

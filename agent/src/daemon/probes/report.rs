@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use onemac_core::delivery::{Arrival, IpVersion, PerVersion};
-use onemac_core::node::{HostStatus, Status};
+use onemac_core::node::{HostStatus, Node, Status};
 use onemac_core::time::Time;
 use onemac_decisions::delivery::Loss;
 use onemac_decisions::delivery::relay::Outcome;
@@ -68,7 +68,7 @@ impl Probes {
     }
 
     /// Returns problems for hosts that are not, or may not be, receiving client traffic.
-    pub fn problems(&self, core: &Status) -> Vec<Condition> {
+    pub fn problems(&self, core: &Status, node: &Node) -> Vec<Condition> {
         let port = self.monitor.config().port;
         let alive = || core.hosts.iter().filter(|host| host.alive);
         let sees_nobody = |by: &HostStatus, version| {
@@ -95,6 +95,7 @@ impl Probes {
             let host = status.name.clone();
             Some(match (status.report.no_delivery, status.report.delivery.arrival) {
                 (true, Arrival::Dropped) => ProbeFault::DroppedOnHost { host },
+                (true, _) if node.grade_of(&host).has_fault() => ProbeFault::DroppedOnHost { host },
                 (true, _) => match alone {
                     Some(alone) => ProbeFault::ClusterMacLearned { host, receiver: alone.clone() },
                     None => ProbeFault::HostNotReached { host, is_relay_mode },

@@ -41,7 +41,7 @@ impl Snapshot<'_> {
     /// Returns whether a host may serve a service and, if not, why.
     pub(super) fn eligibility(&self, host: &HostStatus, service: &str) -> ServiceEligibility {
         use Exclusion::{
-            Absent, Check, Drained, LinkedService, NoDelivery, NotListed, Off, Standby, WeightZero,
+            Absent, Check, Drained, HeldDown, LinkedService, NoDelivery, NotListed, Off, Standby, WeightZero,
         };
         // A newly started incarnation has no view yet.
         let exclusion = host.ineligible.get(service).copied().map(exclusion);
@@ -61,13 +61,14 @@ impl Snapshot<'_> {
             Some(NoDelivery) => Some("the host cannot receive or reply to VIP traffic".into()),
             Some(Check) => health.or_else(|| Some("unhealthy".into())),
             Some(LinkedService) => Some(self.linked_reason(host, service)),
+            Some(HeldDown) => Some("held down after repeated faults; it returns automatically".into()),
             Some(Standby) => Some("standby (another host is active)".into()),
             None => health
                 .or_else(|| excluded(host, service).map(|excluded| format!("the host {excluded}")))
                 .map(|why| format!("{why}; still serving because no other host is available")),
         };
         ServiceEligibility {
-            eligible: matches!(exclusion, None | Some(NoDelivery | LinkedService | Check | Standby)),
+            eligible: matches!(exclusion, None | Some(NoDelivery | LinkedService | Check | HeldDown | Standby)),
             healthy: reason.is_none_or(Unhealthy::is_standby),
             why,
             excluded: exclusion,
@@ -134,6 +135,7 @@ fn exclusion(ineligible: Ineligible) -> Exclusion {
         Ineligible::NoWeight => Exclusion::WeightZero,
         Ineligible::NoDelivery => Exclusion::NoDelivery,
         Ineligible::Unhealthy => Exclusion::Check,
+        Ineligible::HeldDown => Exclusion::HeldDown,
         Ineligible::Standby => Exclusion::Standby,
         Ineligible::LinkedService => Exclusion::LinkedService,
     }

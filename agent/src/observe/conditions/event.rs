@@ -39,6 +39,13 @@ pub fn describe(event: &Event) -> (Level, String) {
             format!("slices of all services together: {acquired} acquired, {released} released, {owned} now owned"),
         ),
         Event::KernelRefused => (Warn, "the kernel rejected an nftables update; retrying".into()),
+        Event::Paused { gap_ms } => (
+            Warn,
+            format!(
+                "the agent did not run for {gap_ms} ms; look for a backup, snapshot or migration on the hypervisor, or for a \
+                 lack of CPU time"
+            ),
+        ),
         Event::Stalled { gap_ms } => {
             rejoins(&format!("the agent was stalled for {gap_ms} ms, which is longer than its lease"))
         }

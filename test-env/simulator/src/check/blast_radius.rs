@@ -77,13 +77,13 @@ impl BlastRadiusChecker {
             |p: &PlannedFault| p.fault.culprits(all) == 1 && (leaves(p) || !p.fault.is_benign());
         let silences = config.partition == Partition::Majority
             && (some_leave || is_pair && plan.iter().any(affects_first));
-        // A host on the earlier release needs acknowledgements from all peers to renew its lease, however late they
-        // are.
-        let needs_all = (0..config.hosts).any(|host| config.is_earlier_release(host))
-            && plan.iter().any(|p| matches!(p.fault, Fault::Port { .. }));
         let of = match plan {
             [] => RunClass::None,
-            _ if needs_all => RunClass::None,
+            _ if config.has_unsupported_release() || config.router == Router::RateLimited => RunClass::None,
+            // Such a host may cost the others their leases once, which `pauses` checks.
+            _ if plan.iter().any(|p| matches!(p.fault, Fault::Freeze { stops_clock: true, .. })) => {
+                RunClass::None
+            }
             _ if silences || config.kind == RunKind::Admin || has_overlapping_faults(config, plan) => {
                 RunClass::None
             }
@@ -270,11 +270,7 @@ impl BlastRadiusChecker {
 /// Returns whether one host of a pair stops receiving while there is no dependable machine outside the cluster to show
 /// that the fault is local. Its peer then stands by until the host gives up, which `liveness` checks.
 fn cannot_tell_who_failed(config: &Config, plan: &[PlannedFault]) -> bool {
-    let has_witness = match config.router {
-        Router::Plain => true,
-        Router::None => (1..=100).contains(&config.frames_every_ms),
-        Router::RateLimited => false,
-    };
+    let has_witness = config.router.is_dependable() || (1..=100).contains(&config.frames_every_ms);
     let stops_receiving = |p: &PlannedFault| {
         matches!(
             p.fault,

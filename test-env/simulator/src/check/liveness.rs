@@ -6,15 +6,14 @@
 
 use std::time::Duration;
 
-use onemac_core::node::Partition;
+use onemac_core::node::{LOSSY_PEER_TIMEOUT, Partition};
 use onemac_core::service::Service;
 use onemac_core::view::Cluster;
-use onemac_decisions::reachability::LOSSY_PEER_TIMEOUT;
 
 use crate::clock::{MS, SimTime, nanos};
 use crate::config::{Config, on_slowest_clock};
 use crate::mask::Mask;
-use crate::name::{index, name};
+use crate::name::index;
 use crate::network::Impairment;
 use crate::world::{Host, Severity, Violation, World};
 
@@ -45,7 +44,7 @@ pub fn bound(world: &World) -> SimTime {
             on_slowest_clock(LOSSY_PEER_TIMEOUT)
         }
         () if host.cannot_receive > 0 && !host.unplugged => isolation_timeout,
-        // The wait for client frames begins when five probes have been lost.
+        // The wait for client frames begins when the probes have failed.
         () if host.uplink_loss > 0 => cut_off_bound(config) + isolation_timeout,
         () if host.has_broken_client_path() && !host.unplugged => cut_off_bound(config),
         () => 0,
@@ -83,7 +82,10 @@ impl Liveness {
 
 /// Returns whether the clients of a host may expect service.
 fn is_covered(world: &World) -> bool {
-    world.has_clients() && world.foreign_owners == 0 && !world.has_unmodelled_machines
+    world.has_clients()
+        && world.foreign_owners == 0
+        && !world.has_unmodelled_machines
+        && !world.config.has_unsupported_release()
 }
 
 /// Returns whether nothing is wrong with a host or with its path to the clients.
@@ -100,19 +102,6 @@ fn is_healthy(world: &World, host: &Host) -> bool {
 fn are_compatible(a: &Host, b: &Host) -> bool {
     let side = |host: &Host| (host.uses_old_secret, host.version, host.node.as_ref().map(|it| it.config()));
     side(a) == side(b)
-}
-
-/// Returns a serving host of weight 0 on a side that includes release 0.1. It takes no slices, but hosts with another
-/// secret cannot tell it from one that does.
-fn serving_without_last_resort(world: &World) -> Option<&Host> {
-    let earlier = || (0..world.hosts.len()).filter(|host| world.config.is_earlier_release(*host));
-    world.hosts.iter().find(|host| {
-        earlier().any(|other| world.hosts[other].uses_old_secret == host.uses_old_secret)
-            && host
-                .node
-                .as_ref()
-                .is_some_and(|agent| agent.state().is_serving() && agent.as_member().weight == 0)
-    })
 }
 
 /// Returns whether the clients of a host count as served.
@@ -138,7 +127,7 @@ fn unserved(world: &World) -> Vec<u32> {
     let serving = all.clone().find(is_serving).map(|host| &world.hosts[host]);
     let mut healthy = all.clone().filter(|host| is_healthy(world, &world.hosts[*host])).peekable();
     let first = healthy.peek().map(|host| &world.hosts[*host]);
-    let Some(side) = serving.or_else(|| serving_without_last_resort(world)).or(first) else {
+    let Some(side) = serving.or(first) else {
         return Vec::new();
     };
     let is_blocked_by = |host: usize, other: usize| {
@@ -170,12 +159,7 @@ fn servable(world: &World, hosts: &[usize]) -> Vec<u32> {
     };
     let mut members = world.members(|host| hosts.contains(&host));
     members.values_mut().for_each(|member| (member.eligible, member.no_delivery) = (true, false));
-    // While a host runs release 0.1, drained hosts and hosts with zero weight serve no clients.
-    if !(0..world.hosts.len())
-        .any(|host| world.config.is_earlier_release(host) && cluster.hosts.contains_key(&name(host)))
-    {
-        members.values_mut().for_each(|member| member.set_last_resort());
-    }
+    members.values_mut().for_each(|member| member.set_last_resort());
     let has_owner = |service: &Service| service.table(&cluster, &members).owner(0).is_some();
     cluster.services.iter().zip(0..).filter(|(service, _)| has_owner(service)).map(|(_, i)| i).collect()
 }

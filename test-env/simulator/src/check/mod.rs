@@ -6,6 +6,7 @@ mod fence;
 pub mod liveness;
 mod majority;
 mod owners;
+mod pauses;
 mod resets;
 mod served;
 
@@ -25,6 +26,7 @@ pub struct Checks {
     owners: OwnershipChecker,
     majority: majority::Majority,
     share: blast_radius::BlastRadiusChecker,
+    pauses: pauses::Pauses,
     served: served::Served,
     liveness: liveness::Liveness,
     found: Option<Violation>,
@@ -37,6 +39,7 @@ impl Checks {
             owners: OwnershipChecker::new(config, plan.iter().any(|p| p.fault.can_partition())),
             majority: majority::Majority::new(config),
             share: blast_radius::BlastRadiusChecker::new(config, plan),
+            pauses: pauses::Pauses::new(config, plan),
             ..Checks::default()
         }
     }
@@ -88,6 +91,7 @@ impl Observer for Checks {
     }
 
     fn on_heal(&mut self) -> bool {
+        self.pauses.disarm();
         self.share.disarm()
     }
 
@@ -97,6 +101,8 @@ impl Observer for Checks {
 
     fn on_decision(&mut self, host: usize, decision: &Decision, now: SimTime) {
         self.share.on_decision(host, decision, now);
+        let violation = self.pauses.on_decision(host, decision, now);
+        self.found = self.found.take().or(violation);
     }
 
     fn on_publish(&mut self, world: &World, host: usize, report: &Report) {
@@ -105,6 +111,11 @@ impl Observer for Checks {
 
     fn on_connections_cut(&mut self, host: usize, cut: &Mask, now: SimTime) {
         self.share.on_connections_cut(host, cut, now);
+        self.on_connections_reset(host, cut, now);
+    }
+
+    fn on_connections_reset(&mut self, host: usize, reset: &Mask, now: SimTime) {
+        self.found = self.found.take().or(self.pauses.on_connections_lost(host, reset, now));
     }
 
     fn tolerated_overlaps(&self) -> ToleratedOverlaps {

@@ -3,7 +3,7 @@
 //! There is one exception with `partition: serve`. Two hosts may both accept a slice while they are partitioned,
 //! meaning that both are running and neither has heard from the other, directly or through other hosts (see
 //! [`crate::knowledge::Knowledge`]). The exception ends once one of them has heard from the other and its kernel has
-//! had time to react.
+//! had time to react. The only other exception is a host that wakes up with a stopped clock, for the rest of its lease.
 
 use onemac_core::node::Partition;
 use onemac_core::service::Mode;
@@ -56,7 +56,8 @@ impl OwnershipChecker {
                     continue;
                 }
                 overlap = true;
-                if self.excuses && both.iter().all(|slice| self.is_excused(world, slice, a, b)) {
+                let is_partitioned = || both.iter().all(|slice| self.is_excused(world, slice, a, b));
+                if has_outdated_lease(world, [a, b]) || self.excuses && is_partitioned() {
                     continue;
                 }
                 let slices: Vec<u32> = both.iter().collect();
@@ -95,12 +96,13 @@ impl OwnershipChecker {
                 serves.iter().enumerate().filter_map(|(host, mask)| Some((host, one(mask)?))).collect();
             for (j, &(a, of_a)) in serving.iter().enumerate() {
                 for &(b, of_b) in &serving[j + 1..] {
-                    if self.excuses
-                        && are_partitioned(
-                            world,
-                            &world.responsible_hosts(of_a, a),
-                            &world.responsible_hosts(of_b, b),
-                        )
+                    if has_outdated_lease(world, [a, b])
+                        || self.excuses
+                            && are_partitioned(
+                                world,
+                                &world.responsible_hosts(of_a, a),
+                                &world.responsible_hosts(of_b, b),
+                            )
                     {
                         continue;
                     }
@@ -122,6 +124,11 @@ impl OwnershipChecker {
         let (for_a, for_b) = (world.responsible_hosts(slice, a), world.responsible_hosts(slice, b));
         are_partitioned(world, &for_a, &for_b)
     }
+}
+
+/// Returns whether one of two hosts has woken up with a stopped clock, and the lease that it had then has not ended yet.
+fn has_outdated_lease(world: &World, hosts: [usize; 2]) -> bool {
+    hosts.iter().any(|host| world.now <= world.hosts[*host].outdated_lease_until)
 }
 
 /// Returns whether every host in `these` is partitioned from every host in `those`.

@@ -9,11 +9,10 @@
 //! - The two hosts are partitioned (see [`crate::knowledge::Knowledge`]).
 //! - The kernel still applies a decision from the time of the partition, because later ones have not reached it yet.
 //! - The connection is on a host whose agent is dead and that is missing from the resetting host's config file.
+//! - The resetting host has woken up with a stopped clock, and the lease that it had then has not ended yet.
 
 use onemac_decisions::agent::Agent;
 
-use crate::kernel::{InstalledSlices, Kernel};
-use crate::mask::Mask;
 use crate::name::name;
 use crate::world::{Severity, Violation, World};
 
@@ -24,7 +23,7 @@ pub(super) fn check(world: &World) -> Result<(), Violation> {
             continue;
         }
         for (o, other) in world.hosts.iter().enumerate().filter(|&(o, _)| o != i) {
-            let both = reset_by(&other.kernel.holds, &alive, i, &host.kernel);
+            let both = other.kernel.holds.resets_of(&alive, i, &host.kernel);
             let knew_nothing = || {
                 other.kernel.has_pending_changes()
                     && world.knowledge.could_not_know(o, i, other.kernel.decided)
@@ -32,6 +31,7 @@ pub(super) fn check(world: &World) -> Result<(), Violation> {
             let names_it = |agent: &Agent| agent.configs.active().host(&name(i)).is_some();
             let is_unheard_of = || host.node.is_none() && other.node.as_ref().is_some_and(|a| !names_it(a));
             if both.is_empty()
+                || world.now <= other.outdated_lease_until
                 || is_unheard_of()
                 || knew_nothing()
                 || !other.kernel.is_lease_valid(other.clock.read(world.now))
@@ -49,17 +49,4 @@ pub(super) fn check(world: &World) -> Result<(), Violation> {
         }
     }
     Ok(())
-}
-
-/// Returns the slices of `alive` whose newest connection on host `i` is reset by a kernel with this state.
-fn reset_by(holds: &InstalledSlices, alive: &Mask, i: usize, kernel: &Kernel) -> Mask {
-    let mut reset = alive.and(&holds.resets);
-    let unsure = alive.and(&holds.successor);
-    if !unsure.is_empty() {
-        let listed = |slice: u32| {
-            holds.elsewhere.get(&(i, slice)).is_some_and(|&at| at >= kernel.newest_connection(slice))
-        };
-        unsure.iter().filter(|&slice| !listed(slice)).for_each(|slice| reset.insert(slice));
-    }
-    reset
 }

@@ -2,9 +2,9 @@
 //!
 //! See [`Kind`] for the kinds of runs.
 
-use super::{AdminCommand, Fault, HostSet, Incarnation, PlannedFault, persistent};
+use super::{AdminCommand, Fault, HostSet, Incarnation, PlannedFault, pauses, persistent};
 use crate::clock::{MS, SimTime, nanos};
-use crate::config::{Config, Router, RunKind};
+use crate::config::{Config, RunKind};
 use crate::files::NO_OP_CHANGE;
 use crate::network::Impairment;
 use crate::rng::SimRng;
@@ -25,6 +25,7 @@ pub fn plan(config: &Config) -> Vec<PlannedFault> {
         RunKind::Operator => &OPERATOR,
         RunKind::Admin => &ADMIN,
         RunKind::Persistent => return persistent::plan(config),
+        RunKind::Pauses(host) => return pauses::plan(config, host),
     };
     let families = loop {
         let some = rng.below(1 << all.len());
@@ -118,7 +119,7 @@ impl PlanGenerator {
 
     fn host(&mut self) -> usize {
         match self.config.kind {
-            RunKind::SingleHost(host) => host,
+            RunKind::SingleHost(host) | RunKind::Pauses(host) => host,
             RunKind::AnyFault | RunKind::Operator | RunKind::Admin | RunKind::Persistent => {
                 self.rng.below(self.config.hosts as u64) as usize
             }
@@ -180,7 +181,12 @@ impl PlanGenerator {
         let together = if self.rng.chance(100) { self.config.hosts } else { 1 };
         for _ in 0..together {
             let (host, kernel_goes_on) = (self.host(), self.rng.chance(500));
-            self.add(at, Fault::Pause { host, ms, kernel_continues: kernel_goes_on });
+            // The choice takes nothing from the random stream of the plan.
+            let fault = match pauses::QUEUES.get(ms as usize % 8) {
+                Some(&queue) if !kernel_goes_on => Fault::Freeze { host, ms, stops_clock: false, queue },
+                _ => Fault::Pause { host, ms, kernel_continues: kernel_goes_on },
+            };
+            self.add(at, fault);
         }
     }
 
@@ -391,7 +397,7 @@ impl PlanGenerator {
             0 => Fault::NoDelivery { host, ms, peer_frames_too: false },
             1 => Fault::NoIpv6Delivery { host, ms },
             // Without a router, a host cannot detect that its replies are being lost.
-            2 if self.config.router == Router::Plain => Fault::RepliesLost { host, ms: ms * 2 },
+            2 if self.config.router.is_dependable() => Fault::RepliesLost { host, ms: ms * 2 },
             _ => Fault::ProbesLost { host, ms },
         };
         self.add(at, fault);

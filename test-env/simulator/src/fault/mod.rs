@@ -1,11 +1,13 @@
 //! Faults and their schedule. A plan is a plain list derived from a seed, so any subset of it can be run on its own.
 
 mod generator;
+mod pauses;
 mod persistent;
 
 use std::fmt;
 
 pub use self::generator::plan;
+pub use self::pauses::TOLERATED_MS;
 use crate::clock::{MS, SimTime};
 use crate::network::Impairment;
 
@@ -32,6 +34,8 @@ pub enum Fault {
     /// The agent is not scheduled, as with SIGSTOP or on an overloaded machine. The kernel may continue to process its
     /// requests.
     Pause { host: usize, ms: u64, kernel_continues: bool },
+    /// The hypervisor freezes the whole host, and possibly its clock. It keeps the first `queue` packets for it and drops the rest.
+    Freeze { host: usize, ms: u64, stops_clock: bool, queue: usize },
     /// All packets from some hosts to others are lost.
     Cut { from: HostSet, to: HostSet, ms: u64 },
     /// The link between two switches loses frames on their way to the `far` hosts, and optionally all that they send. The router
@@ -130,6 +134,7 @@ impl Fault {
             | Fault::Command { host, .. }
             | Fault::Unhealthy { host, .. }
             | Fault::Pause { host, .. }
+            | Fault::Freeze { host, .. }
             | Fault::Kernel { host, .. }
             | Fault::KernelStuck { host, .. }
             | Fault::Unplug { host, .. }
@@ -187,6 +192,7 @@ impl Fault {
         match *self {
             Fault::Unhealthy { ms, .. }
             | Fault::Pause { ms, .. }
+            | Fault::Freeze { ms, .. }
             | Fault::Cut { ms, .. }
             | Fault::Uplink { ms, .. }
             | Fault::KernelStuck { ms, .. }

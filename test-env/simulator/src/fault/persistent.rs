@@ -3,7 +3,7 @@
 
 use super::{Fault, Incarnation, PlannedFault};
 use crate::clock::MS;
-use crate::config::{Config, Router};
+use crate::config::Config;
 use crate::network::Impairment;
 use crate::rng::SimRng;
 
@@ -57,7 +57,7 @@ fn impairment(rng: &mut SimRng, config: &Config, host: usize) -> Fault {
     let other = (host + 1 + rng.below(config.hosts as u64 - 1) as usize) % config.hosts;
     let group = (rng.below(all) | 1 << host) & !(1 << other);
     // Some faults are detected with the help of a peer's probe results, which release 0.1 does not publish.
-    let is_upgraded = !(0..config.hosts).any(|host| config.is_earlier_release(host));
+    let is_upgraded = !config.has_unsupported_release();
     match rng.below(18) {
         0 | 1 => Fault::CannotReceive { host, ms },
         2 => Fault::CannotSend { host, ms },
@@ -66,7 +66,7 @@ fn impairment(rng: &mut SimRng, config: &Config, host: usize) -> Fault {
         6 | 7 => Fault::Port { host, into: none, out: Impairment { loss: 700, ..none }, ms },
         8..11 => {
             // Only a dependable router shows which side of an uplink is behind a partial loss.
-            let heavy = if is_upgraded && config.router == Router::Plain { 900 } else { 1000 };
+            let heavy = if is_upgraded && config.router.is_dependable() { 900 } else { 1000 };
             let (inbound_loss, blocks_outbound) =
                 rng.pick(&[(1000, false), (heavy, false), (0, true), (1000, true)]);
             Fault::Uplink { far: group, inbound_loss, blocks_outbound, ms }
@@ -77,7 +77,7 @@ fn impairment(rng: &mut SimRng, config: &Config, host: usize) -> Fault {
         14 if is_upgraded => Fault::NoIpv6Delivery { host, ms },
         15 => Fault::Unhealthy { host, service: rng.below(config.services.len() as u64) as usize, ms },
         // Without a dependable router, a host cannot detect that its replies are being lost.
-        16 if is_upgraded && config.router == Router::Plain => Fault::RepliesLost { host, ms },
+        16 if is_upgraded && config.router.is_dependable() => Fault::RepliesLost { host, ms },
         _ => match rng.below(5) {
             0 => Fault::Kill { host },
             1 => Fault::Pause { host, ms, kernel_continues: rng.chance(500) },

@@ -9,11 +9,32 @@ use crate::mask::Mask;
 
 impl World {
     /// Drops the connections of a host whose lease has expired, because other hosts may have responded to them by now.
+    ///
+    /// In a run with nothing but pauses, they last until another host resets them.
     pub(super) fn drop_connections_if_expired(&mut self, host: usize) {
-        let h = &mut self.hosts[host];
-        if !h.kernel.is_lease_valid(h.clock.read(self.now)) {
-            h.kernel.alive = Mask::default();
+        let h = &self.hosts[host];
+        if h.kernel.is_lease_valid(h.clock.read(self.now)) {
+            return;
         }
+        let lost = if self.keeps_paused_connections { self.reset_connections(host) } else { h.kernel.alive };
+        if self.keeps_paused_connections && !lost.is_empty() {
+            self.observer.on_connections_reset(host, &lost, self.now);
+        }
+        let kernel = &mut self.hosts[host].kernel;
+        kernel.alive = kernel.alive.minus(&lost);
+    }
+
+    /// Returns the slices in which other hosts reset a host's connections.
+    fn reset_connections(&self, host: usize) -> Mask {
+        let kernel = &self.hosts[host].kernel;
+        let others = self
+            .hosts
+            .iter()
+            .enumerate()
+            .filter(|(i, other)| *i != host && other.kernel.is_lease_valid(other.clock.read(self.now)));
+        others.fold(Mask::default(), |reset, (_, other)| {
+            reset.or(&other.kernel.holds.resets_of(&kernel.alive, host, kernel))
+        })
     }
 
     /// Opens and closes connections, and lets agents scan conntrack.

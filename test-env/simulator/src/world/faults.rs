@@ -31,6 +31,12 @@ impl World {
             Fault::Leave { host } => self.operator(host, Input::Leave),
             Fault::Command { host, command } => self.command(host, command),
             Fault::Pause { host, ms, kernel_continues } => self.pause(host, ms, kernel_continues),
+            Fault::Freeze { host, ms, stops_clock, queue } => {
+                self.pause(host, ms, false);
+                let h = &mut self.hosts[host];
+                (h.kernel.is_frozen, h.queue_room) = (h.node.is_some(), queue);
+                h.clock_stopped_at = Some(self.now).filter(|_| stops_clock && h.kernel.is_frozen);
+            }
             Fault::DegradedNetwork { loss, duplicates, slow_ms } => {
                 (self.network.loss, self.network.duplicates) = (loss, duplicates);
                 self.network.slow_us = slow_ms * 1000;

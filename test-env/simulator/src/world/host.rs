@@ -61,6 +61,14 @@ pub struct Host {
     pub emptied: bool,
     /// Time until which the agent is paused.
     pub paused_until: SimTime,
+    /// Number of further packets that the hypervisor keeps while the host is frozen.
+    pub(super) queue_room: usize,
+    /// When the host's clock stopped, if it is frozen together with it.
+    pub(super) clock_stopped_at: Option<SimTime>,
+    /// The end of the lease that the host woke up with after its clock had been stopped.
+    pub outdated_lease_until: SimTime,
+    /// When the router's token bucket for this host will be full again.
+    pub(super) arp_limit_full_at: SimTime,
     /// Time of the agent's last heartbeat, on the host's clock.
     pub last_sent: Time,
     /// Number of active faults that prevent the host from receiving anything.
@@ -121,8 +129,6 @@ pub struct Host {
     pub(super) agents: BTreeMap<usize, u64>,
     /// Inbound and outbound impairments of the host's switch port.
     pub port: (Impairment, Impairment),
-    /// Whether a client on a network without a router is in the ARP table.
-    pub(super) knows_neighbour: bool,
     /// The config's generation on the host's disk.
     history: History,
     /// Whether the secret on the host's disk is outdated, and whether the running agent is using an outdated secret.
@@ -152,7 +158,7 @@ impl Host {
         let fast_ppm = rng.below(2 * drift_ppm + 1) as i64 - drift_ppm as i64;
         let origin = rng.between(1_000, 1_000_000) * MS;
         Host {
-            clock: Clock { origin, fast_ppm },
+            clock: Clock { origin, fast_ppm, stopped: 0 },
             kernel: Kernel { late: rng.below(11) * MS, slow_ms: 3, ..Kernel::default() },
             kernel_continues: true,
             version: VERSION,
@@ -272,9 +278,7 @@ impl World {
         agent.exchange.set_dedicated_network(c.own_network);
         agent.exchange.set_version(h.version);
         agent.restore(now, Some(h.kernel.lease_until), decided);
-        if c.is_earlier_release(host) {
-            agent.set_legacy();
-        }
+        agent.emulate_protocol(c.protocol(host));
         (h.probes, h.vip_holder) = (Some(DeliveryProbes::new(now, &agent)), VipHolder::default());
         h.node = Some(agent);
         h.other_config = kind == Incarnation::OtherConfig;
@@ -305,7 +309,7 @@ impl World {
         if self.remove_agent(host).is_some() {
             let h = &mut self.hosts[host];
             h.kernel.queue.truncate(usize::from(self.rng.chance(500)));
-            (h.kernel_continues, h.paused_until) = (true, 0);
+            (h.kernel_continues, h.paused_until, h.kernel.is_frozen) = (true, 0, false);
         }
     }
 
@@ -316,7 +320,7 @@ impl World {
         h.kernel.queue.clear();
         (h.kernel.holds, h.kernel.lease_until) = (InstalledSlices::default(), Time(0));
         h.kernel.routes = Routes::default();
-        (h.run_files, h.checkpoint, h.knows_neighbour) = (RunFiles::default(), None, false);
+        (h.run_files, h.checkpoint) = (RunFiles::default(), None);
         self.drop_connections_if_expired(host);
     }
 
@@ -463,7 +467,7 @@ impl World {
     /// is notified when it resumes.
     pub(super) fn notify_frame(&mut self, host: usize) {
         let h = &mut self.hosts[host];
-        if h.node.is_none() || self.now < h.frames_from {
+        if h.node.is_none() || self.now < h.frames_from || h.kernel.is_frozen && h.queue_room == 0 {
             return;
         }
         // Use a fixed schedule, as the real binary does, so that a frame that arrives slightly early still counts.
@@ -534,7 +538,13 @@ impl World {
             return;
         }
         self.hosts[host].paused_until = 0;
-        self.hosts[host].kernel_continues = true;
+        let h = &mut self.hosts[host];
+        (h.kernel_continues, h.kernel.is_frozen) = (true, false);
+        if let Some(at) = h.clock_stopped_at.take() {
+            h.clock.stopped += self.now - at;
+            h.outdated_lease_until = h.clock.to_real_time(h.kernel.lease_until) + h.kernel.late;
+            h.wake = None;
+        }
         let takes = self.kernel_latency(host);
         self.knowledge.record_resume(host, self.now, takes);
         let (answers, socket) = {

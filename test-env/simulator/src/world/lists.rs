@@ -169,8 +169,9 @@ pub struct ScanResult {
 
 /// Returns the slices in which a host may have had connections, according to its report.
 fn slices_with_connections(report: &Report, services: &[Service], slices: u32) -> Mask {
-    let all = [&report.claims, &report.moving].into_iter().chain(report.relayed.values());
-    all.fold(Mask::default(), |mask, claims| mask.or(&Mask::from_claims(claims, services, slices)))
+    report
+        .connection_slices()
+        .fold(Mask::default(), |mask, claims| mask.or(&Mask::from_claims(claims, services, slices)))
 }
 
 fn describe_claims(claims: &Claims) -> String {

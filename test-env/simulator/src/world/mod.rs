@@ -62,8 +62,8 @@ enum Event {
     Client,
     /// The hosts send delivery probes and read the ones they have received.
     Probes,
-    /// The router's reply to a probe arrives.
-    Reply { host: usize, agent: u64 },
+    /// A reply to a probe arrives, from the router or the usual client, or else from the other client.
+    Reply { host: usize, agent: u64, is_other: bool },
     /// A host's ARP frame for the VIP with this index reaches the router.
     Arp { host: usize, vip: usize, is_gratuitous: bool },
     /// An agent's timer fires.
@@ -149,6 +149,8 @@ pub struct World {
     pub neighbours: NeighbourCache,
     /// Whether a test feeds the agents messages of machines that this world does not model. Liveness cannot be checked then.
     pub has_unmodelled_machines: bool,
+    /// Whether the only faults are pauses of one host, so that connections are expected to outlast a lease.
+    keeps_paused_connections: bool,
     /// Current real time in the simulation.
     pub now: SimTime,
     /// The hosts.
@@ -215,6 +217,7 @@ impl World {
         let mut world = World {
             network: Network::new(config.hosts),
             knowledge: Knowledge::new(config.hosts, PartitionThresholds::of(&config)),
+            keeps_paused_connections: matches!(config.kind, RunKind::Pauses(_)),
             config,
             files: [(0, first)].into(),
             foreign_agent: None,
@@ -310,7 +313,7 @@ impl World {
                 self.probes();
                 self.step_foreign_machines();
             }
-            Event::Reply { host, agent } => self.reply(host, agent),
+            Event::Reply { host, agent, is_other } => self.reply(host, agent, is_other),
             Event::Arp { host, vip, is_gratuitous } => return self.receive_arp(host, vip, is_gratuitous),
             Event::Wake { host, agent } => self.wake(host, agent),
             Event::Resume { host } => self.resume(host),
@@ -507,6 +510,11 @@ impl World {
         }
         if frame || !self.config.own_network && is_on_the_wire {
             self.notify_frame(to);
+        }
+        let h = &mut self.hosts[to];
+        if h.kernel.is_frozen {
+            let Some(room) = h.queue_room.checked_sub(1) else { return };
+            h.queue_room = room;
         }
         if !frame && self.hosts[to].unknown.contains(&datagram.from) {
             return;

@@ -94,6 +94,9 @@ pub trait Observer {
     /// Called when a host has stopped accepting traffic while it still had connections in these slices.
     fn on_connections_cut(&mut self, _host: usize, _cut: &Mask, _now: SimTime) {}
 
+    /// Called when another host resets the connections of a host that has no lease.
+    fn on_connections_reset(&mut self, _host: usize, _reset: &Mask, _now: SimTime) {}
+
     /// Returns whether an outage has exceeded its time bound and has not ended yet.
     fn has_overdue_outage(&self) -> bool {
         false

@@ -82,7 +82,7 @@ impl World {
         let evidence = Evidence {
             counters: std::mem::replace(counters, reading).filter(|_| wanted.counters),
             client_frames: is_tap_open.then(|| if was_tap_open { clients } else { PerVersion::default() }),
-            cannot_serve: PerVersion { v4: agent.reachability.is_cut_off(now, false), v6: false },
+            cannot_serve: PerVersion::default(),
         };
         let input = monitor.assess(now, agent, &evidence);
         round.into_iter().flat_map(|round| round.probes).for_each(|probe| self.flood(host, &Rc::new(probe)));
@@ -100,6 +100,7 @@ impl World {
         let outbound_loss = sender.port.1.loss;
         for (to, receiver) in self.hosts.iter_mut().enumerate() {
             let arrives = to != from
+                && (!receiver.kernel.is_frozen || receiver.queue_room > 0)
                 && receiver.receives_vip_frames()
                 && !self.network.is_cut(from, to)
                 && !(probe.v6 && receiver.no_ipv6_delivery > 0)

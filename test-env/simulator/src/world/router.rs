@@ -4,9 +4,10 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 
+use onemac_core::delivery::PerVersion;
 use onemac_core::node::Input;
 use onemac_core::probe_results::ProbeResults;
-use onemac_decisions::reachability::Traffic;
+use onemac_decisions::reachability::ClientFrame;
 
 use super::{Event, Host, World};
 use crate::clock::{MS, SimTime};
@@ -17,10 +18,14 @@ use crate::network::Content;
 /// Address and MAC address of the machine that hosts probe.
 const ADDRESS: [u8; 4] = [10, 0, 255, 1];
 const MAC: [u8; 6] = [2, 0, 0, 0, 255, 1];
-/// MAC address of the other clients on a network without a router.
+/// Address and MAC address of another client on a network without a router.
+const OTHER_ADDRESS: [u8; 4] = [10, 0, 255, 2];
 const OTHER_MAC: [u8; 6] = [2, 0, 0, 0, 255, 2];
 /// Rate limit of [`Router::RateLimited`]: one reply per second, with bursts of five.
 const LIMIT: (SimTime, u64) = (1000 * MS, 5);
+/// What [`Router::LimitsEachSource`] leaves for a host's probes. Its other ARP frames take two of the four per second, and one of a
+/// burst of four.
+const LIMIT_FOR_EACH_SOURCE: (SimTime, u64) = (500 * MS, 3);
 
 /// State of the machine that hosts probe.
 #[derive(Debug, Default)]
@@ -45,7 +50,8 @@ impl World {
 
     /// Returns whether a host knows a machine outside the cluster, running or not.
     pub fn has_probe_target(&self, host: &Host) -> bool {
-        self.config.router != Router::None || host.knows_neighbour
+        self.config.router != Router::None
+            || host.node.as_ref().is_some_and(|agent| agent.reachability.has_target())
     }
 
     /// Delivers a client frame to every reachable host, or in relay mode to the hosts in the neighbour cache.
@@ -54,22 +60,26 @@ impl World {
         if !self.has_clients() {
             return;
         }
-        let is_probed = self.router.down == 0;
-        let traffic = match self.config.router {
-            Router::None => Traffic::Local(if is_probed { MAC } else { OTHER_MAC }),
-            Router::Plain | Router::RateLimited => Traffic::Routed,
-        };
+        let (address, mac) = if self.router.down == 0 { (ADDRESS, MAC) } else { (OTHER_ADDRESS, OTHER_MAC) };
+        let neighbour = (self.config.router == Router::None).then_some(address.into());
+        let frame = ClientFrame { mac, neighbour, is_arp: false };
         let recipients = self.config.relay.map(|_| self.route_client_frames());
         for host in
             (0..self.hosts.len()).filter(|host| recipients.as_ref().is_none_or(|it| it.contains(host)))
         {
             let h = &mut self.hosts[host];
             if !h.receives_client_traffic() || self.rng.chance(h.port.0.loss.max(h.uplink_loss)) {
+                // In every second run, a neighbour behind a failed uplink keeps sending frames, although it is not a client.
+                if h.uplink_loss > 0 && h.receives_vip_frames() && self.config.seed % 2 == 1 {
+                    self.notify_frame(host);
+                }
                 continue;
             }
-            h.knows_neighbour |= is_probed;
-            if let Some(agent) = h.node.as_mut().filter(|agent| agent.reachability.wants_traffic()) {
-                agent.reachability.observe(traffic);
+            let now = h.clock.read(self.now);
+            if let Some(agent) =
+                h.node.as_mut().filter(|it| !h.kernel.is_frozen && it.wants_client_frames(now))
+            {
+                agent.reachability.handle_client_frame(frame);
             }
             self.notify_frame(host);
         }
@@ -79,14 +89,8 @@ impl World {
     pub(super) fn update_targets(&mut self, host: usize) {
         let h = &mut self.hosts[host];
         let Some(agent) = h.node.as_mut().filter(|_| h.paused_until <= self.now) else { return };
-        let target = [IpAddr::from(ADDRESS)];
-        let (routers, neighbours): (&[IpAddr], &[IpAddr]) = match self.config.router {
-            _ if h.unplugged => (&[], &[]),
-            Router::None if h.knows_neighbour => (&[], &target),
-            Router::None => (&[], &[]),
-            _ => (&target, &[]),
-        };
-        agent.reachability.set_targets(routers, neighbours);
+        let routers = Some(IpAddr::from(ADDRESS)).filter(|_| self.config.router != Router::None);
+        agent.reachability.set_routers(routers.as_slice(), PerVersion { v4: !h.unplugged, v6: false });
         let known = &agent.probe_results_for(&name(host)).routers;
         if !agent.reachability.router_states().map(|(_, replies)| replies).eq(known.values().copied()) {
             let routers = agent.reachability.router_states().map(|(at, replies)| (at.to_string(), replies));
@@ -102,38 +106,46 @@ impl World {
         let h = &mut self.hosts[host];
         let now = h.clock.read(self.now);
         let Some(agent) = h.node.as_mut().filter(|agent| agent.is_probing_due(now)) else { return };
-        for _ in agent.probe(now) {
+        for probe in agent.probe(now) {
             self.counts.router_probes += 1;
             let h = &self.hosts[host];
             let ((into, out), agent) = (h.port, h.agent);
             let is_connected = h.can_send_frames() && !h.uplink_blocks && h.off_segment == 0;
             let frame = Content::Frame(Rc::from([0; 64]));
             let there = out.delivery_time(&mut self.rng, self.now, &frame).filter(|_| is_connected);
-            let replied = there.filter(|at| self.router_replies(*at));
+            let is_other = probe.target == IpAddr::from(OTHER_ADDRESS);
+            let replied = there.filter(|at| is_other || self.router_replies(host, *at));
             if let Some(at) = replied.and_then(|at| into.delivery_time(&mut self.rng, at + MS, &frame)) {
-                self.schedule(at, Event::Reply { host, agent });
+                self.schedule(at, Event::Reply { host, agent, is_other });
             }
         }
     }
 
-    fn router_replies(&mut self, at: SimTime) -> bool {
-        let (interval, burst) = LIMIT;
-        let has_token = self.router.full_at < at + interval * burst;
-        if self.config.router == Router::RateLimited && has_token && self.router.down == 0 {
-            self.router.full_at = self.router.full_at.max(at) + interval;
+    fn router_replies(&mut self, host: usize, at: SimTime) -> bool {
+        let (full_at, (interval, burst)) = match self.config.router {
+            _ if self.router.down > 0 => return false,
+            Router::Plain | Router::None => return true,
+            Router::LimitsEachSource => (&mut self.hosts[host].arp_limit_full_at, LIMIT_FOR_EACH_SOURCE),
+            Router::RateLimited => (&mut self.router.full_at, LIMIT),
+        };
+        let has_token = *full_at < at + interval * burst;
+        if has_token {
+            *full_at = at.max(*full_at) + interval;
         }
-        self.router.down == 0 && has_token
+        has_token
     }
 
     /// Delivers a probe reply. A paused agent finds it in its socket before it counts any probe as lost.
-    pub(super) fn reply(&mut self, host: usize, agent: u64) {
+    pub(super) fn reply(&mut self, host: usize, agent: u64, is_other: bool) {
         let h = &mut self.hosts[host];
         let is_received = h.agent == agent
             && h.cannot_receive + h.off_segment == 0
             && !h.unplugged
+            && (!h.kernel.is_frozen || h.queue_room > 0)
             && (h.uplink_loss == 0 || !self.rng.chance(h.uplink_loss));
         if let Some(agent) = h.node.as_mut().filter(|_| is_received) {
-            agent.reachability.handle_reply(h.clock.read(self.now), ADDRESS.into(), MAC);
+            let (address, mac) = if is_other { (OTHER_ADDRESS, OTHER_MAC) } else { (ADDRESS, MAC) };
+            agent.reachability.handle_reply(address.into(), mac);
             self.notify_frame(host);
         }
     }

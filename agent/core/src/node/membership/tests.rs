@@ -1,5 +1,6 @@
 use alloc::borrow::ToOwned;
 
+use super::super::Phase;
 use super::super::leaving::{Cause, Leave};
 use super::super::testing::{NOW, OUR_CONFIG, actions, host, ms, peer, report, set};
 use super::super::{

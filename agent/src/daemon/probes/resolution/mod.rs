@@ -25,6 +25,7 @@ use super::sockets::LocalAddresses;
 use crate::config::setup::DEFAULT_SERVICE;
 use crate::daemon::context::Context;
 use crate::kernel::PathState;
+use crate::kernel::arp_budget::BUDGET;
 use crate::kernel::discovery::{parse_reply, request, test_reply};
 
 /// Local state that the probes depend on.
@@ -91,7 +92,7 @@ impl ResolutionProbes {
         let faults = context.warnings.client_affecting().into_iter().map(Fault::from).collect();
         let (config, mac) = (&context.config, MacAddr(path.mac));
         here.with_state(|local| {
-            let (frames, inputs) = self.monitor.tick(local, !was_open, faults);
+            let (frames, inputs) = self.monitor.tick(local, !was_open, faults, &mut BUDGET.lock());
             for Transmit { kind, source, vip } in frames {
                 sockets.send(match kind {
                     FrameKind::Request => request((mac, source), vip, None),

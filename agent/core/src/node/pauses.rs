@@ -1,0 +1,105 @@
+//! Handles hosts that pause, as virtual machines do when a snapshot is taken or removed.
+//!
+//! A host that has been paused must not hurt its peers with outdated acknowledgements. Its peers take its slices over after one
+//! expiry, but do not reset its connections until it has had time to come back.
+
+use core::time::Duration;
+
+use super::membership::Peer;
+use super::{Action, Broken, EARLY_HEARTBEAT_DIVISOR, Event, Node, Phase};
+use crate::report::{HostState, service_slices};
+use crate::slices::SliceSet;
+use crate::time::Time;
+
+impl Node {
+    /// Returns whether this agent has been stalled since its last step, for so long that its peers have stopped waiting for it.
+    ///
+    /// A report from before such a stall must not be sent. It would make them shorten their leases to its outdated acknowledgements.
+    pub fn has_stalled(&self, now: Time) -> bool {
+        now.since(self.last_step) >= self.timing.silence_timeout()
+    }
+
+    /// Compensates for time during which this host was stalled. That time counts neither as peer silence nor as
+    /// listening, because the peers' reports may be queued in our sockets, or still in flight if both sides were
+    /// stalled.
+    pub(super) fn compensate_for_stall(&mut self, gap: Duration) {
+        let (now, slept) = (self.last_step, gap.saturating_sub(self.timing.heartbeat));
+        if slept.is_zero() {
+            return;
+        }
+        let peers =
+            self.membership.peers.values_mut().flat_map(|peer| [&mut peer.heard, &mut peer.served_at]);
+        let unlisted = self.membership.unlisted_hosts.values_mut().map(|unlisted| &mut unlisted.heard);
+        let other_versions = self.other_versions.peers.values_mut().filter_map(|peer| peer.heard.as_mut());
+        let own = self.joining.candidate_since.iter_mut().chain([&mut self.quorum.majority_heard]);
+        for time in peers.chain(unlisted).chain(other_versions).chain(own) {
+            *time = (*time + slept).min(now);
+        }
+        let listens = self.is_rule_disabled(Broken::StallCountsAsListening);
+        if let Phase::Joining { since } = &mut self.phase
+            && !listens
+        {
+            *since = (*since + slept).min(now);
+        }
+        // Occasional short delays must not mask isolation.
+        if slept > self.timing.heartbeat / 2 {
+            self.last_stall = Some(now);
+            self.isolation.last_frame = (self.isolation.last_frame + slept).min(now);
+            self.catch_up(gap);
+        }
+    }
+
+    /// Delays the next heartbeat after a stall, so that it acknowledges recent reports.
+    ///
+    /// After a short stall it is enough to read the queued ones. After a long one the peers no longer wait for this host, and an
+    /// outdated acknowledgement would end their leases. Their latest reports may have been dropped, so this host sends nothing until
+    /// every peer has had time to send a new one.
+    fn catch_up(&mut self, gap: Duration) {
+        let (heartbeat, is_long) = (self.timing.heartbeat, gap >= self.timing.silence_timeout());
+        if is_long {
+            self.emit(Event::Paused { gap_ms: gap.as_millis() as u64 });
+            self.is_catching_up = self.membership.peers.values().any(|peer| peer.alive || peer.lost)
+                && !self.is_rule_disabled(Broken::ReportsAfterPause);
+        }
+        if self.is_catching_up {
+            let is_outdated = |action: &Action| matches!(action, Action::Publish { report, .. } if report.state != HostState::Left);
+            self.actions.retain(|action| !is_outdated(action));
+        }
+        let delay = if self.is_catching_up { heartbeat } else { heartbeat / 10 };
+        self.next_heartbeat =
+            self.next_heartbeat.max(self.last_step + delay + heartbeat / EARLY_HEARTBEAT_DIVISOR);
+    }
+
+    /// Returns the slices in which a host that may only be paused can have connections. Unknown connections in them are dropped
+    /// instead of reset.
+    pub(super) fn paused_slices(&self, service: &str) -> SliceSet {
+        let mut slices = SliceSet::new();
+        let Some(&wait) = self.connections.follow.reset_after.get(service) else { return slices };
+        for peer in self.absent_peers().filter(|peer| self.last_step < peer.served_at + wait) {
+            peer.report
+                .connection_slices()
+                .for_each(|claims| slices.union_with(service_slices(claims, service)));
+        }
+        if self.orphans.inherited_failure.is_some_and(|at| self.last_step < at + wait) {
+            slices.union_with(service_slices(self.orphans.slices(), service));
+        }
+        slices
+    }
+
+    /// Returns when the next wait for a paused host ends.
+    pub(super) fn next_reset(&self) -> Option<Time> {
+        let waits = || self.connections.follow.reset_after.values();
+        let starts = self.absent_peers().map(|peer| peer.served_at).chain(self.orphans.inherited_failure);
+        starts
+            .flat_map(|start| waits().map(move |wait| start + *wait))
+            .filter(|end| *end > self.last_step)
+            .min()
+    }
+
+    /// Returns the peers that are out of the view and may come back. One that was leaving exits when its lease expires.
+    fn absent_peers(&self) -> impl Iterator<Item = &Peer> {
+        let stays = |peer: &Peer| !matches!(peer.report.state, HostState::Leaving | HostState::Left);
+        let waits = !self.is_rule_disabled(Broken::ResetsAtOnce);
+        self.membership.peers.values().filter(move |peer| !peer.alive && stays(peer) && waits)
+    }
+}

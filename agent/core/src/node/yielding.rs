@@ -1,0 +1,275 @@
+//! Decides whether this host must yield because of its own network. It does so only to a peer with a better [`Grade`].
+//!
+//! A host yields in one of two ways. It hands its slices over by reporting a delivery failure ([`super::delivery`]), or it leaves the
+//! view ([`super::isolation`]). Both only give slices up, so a wrong grade cannot cause two owners. docs/internals/connectivity.md
+//! describes the rule.
+
+use core::time::Duration;
+
+use serde::Serialize;
+
+use super::damper::Damper;
+use super::membership::Peer;
+use super::{Broken, Node, Partition};
+use crate::delivery::PerVersion;
+use crate::grade::{GRADED_PROTOCOL, Grade, ProbeState};
+use crate::report::{HostState, Report};
+use crate::time::Time;
+
+/// Time within which every host notices that the router has failed or returned. Until then their grades may differ.
+const DETECTION_TIME: Duration = Duration::from_secs(2);
+/// How long a host with a lossy link assumes that a silent peer is still running.
+pub const LOSSY_PEER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Number of heartbeats for which acknowledgements must be timely to count as steady.
+const STEADY_HEARTBEATS: u32 = 10;
+
+/// What this host knows about its own network.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct Connectivity {
+    pub grade: Grade,
+    /// Whether there are VIPs of both IP versions.
+    pub is_dual_stack: bool,
+    /// Whether the latest probe was answered although the probes count as failing. The router may just have returned.
+    is_improving: bool,
+    /// Set while the probes fail for every IP version.
+    failure: Option<Failure>,
+    /// Since when a peer has had a better grade.
+    outranked_since: Option<Time>,
+    /// When acknowledgements were last late, or this host last had to stay out of the view.
+    unsteady_at: Time,
+    /// Whether a network fault has taken this host out of the view, so that it rejoins only on steady acknowledgements.
+    pub must_settle: bool,
+    pub damper: Damper,
+}
+
+/// The evidence that has been collected since the probes began to fail.
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Failure {
+    since: Time,
+    /// When a frame from a client or the router last arrived.
+    contact: Option<Time>,
+    /// Whether this host's link is losing frames, so that a peer's silence means little.
+    is_lossy: bool,
+}
+
+impl Node {
+    /// Returns this host's grade.
+    pub fn own_grade(&self) -> Grade {
+        self.connectivity.grade
+    }
+
+    /// Returns the grade of a host, which may be this one.
+    pub fn grade_of(&self, host: &str) -> Grade {
+        if host == self.me {
+            return self.connectivity.grade;
+        }
+        if self.protocol_version(host) >= GRADED_PROTOCOL {
+            return self.membership.grades.get(host).copied().unwrap_or_default();
+        }
+        // The previous release publishes a result for each router, and whether its latest burst of probes failed.
+        let [v4, v6] = [false, true].map(|is_ipv6| {
+            let routers = self.probe_results_for(host).routers.iter();
+            let replies = routers.filter(|(address, _)| address.contains(':') == is_ipv6).map(|(_, it)| *it);
+            replies.max().map(|replies| replies && !self.extras_of(host).self_check_failed)
+        });
+        Grade { probes: PerVersion { v4, v6 }, ..Grade::default() }
+    }
+
+    /// Returns the running peers that do not acknowledge this host in time, each with the time when it was last heard.
+    /// There are none if a majority does.
+    pub fn unresponsive_peers(&self, now: Time) -> impl Iterator<Item = (&str, Time)> {
+        let (limit, is_acked) = (self.ack_timeout(), self.is_acked_within(now, self.ack_timeout()));
+        let is_late = move |p: &&Peer| !is_acked && !p.has_acked_within(now, limit);
+        self.membership.live_peers().filter(is_late).map(|p| (p.report.host.as_str(), p.heard))
+    }
+
+    /// Returns whether the peers have been acknowledging this host in time for a while. That is at least a lease, because client
+    /// frames that other hosts have already handled may still be on their way to it.
+    pub fn is_steady(&self, now: Time) -> bool {
+        now.since(self.connectivity.unsteady_at)
+            >= self.timing.lease.max(self.timing.heartbeat * STEADY_HEARTBEATS)
+    }
+
+    /// Returns whether frames from outside the cluster could change what this host does, and should be passed in as
+    /// [`super::Input::OutsideFrame`]. Capturing them costs CPU time.
+    pub fn wants_outside_frames(&self, now: Time) -> bool {
+        self.connectivity.failure.is_some_and(|failure| {
+            let is_stale = |at| now.since(at) >= self.timing.isolation_timeout() / 2;
+            self.is_isolated() || failure.contact.is_none_or(is_stale)
+        })
+    }
+
+    /// Returns whether this host is free of faults and of their after-effects.
+    pub fn is_stable(&self) -> bool {
+        let Connectivity { grade, outranked_since, must_settle, .. } = self.connectivity;
+        !grade.is_held_down && !grade.has_failed() && outranked_since.is_none() && !must_settle
+    }
+
+    /// Records a new result of the router probes.
+    pub(super) fn set_probes(&mut self, now: Time, state: ProbeState) {
+        let ProbeState { answered: probes, is_improving, is_dual_stack } = state;
+        self.set_grade(Grade { probes, ..self.connectivity.grade });
+        let it = &mut self.connectivity;
+        (it.is_improving, it.is_dual_stack) = (is_improving, is_dual_stack);
+        let new = Failure { since: now, contact: None, is_lossy: false };
+        it.failure = it.grade.has_failed().then(|| it.failure.unwrap_or(new));
+        if probes.v4.max(probes.v6) == Some(true) {
+            // The reply may be the only frame for a second.
+            self.handle_frame(now);
+        }
+    }
+
+    /// Records a frame from a client or the router. If it came from the machine whose replies are missing, the link is lossy.
+    pub(super) fn handle_outside_frame(&mut self, now: Time, is_from_target: bool) {
+        if let Some(failure) = &mut self.connectivity.failure {
+            failure.contact = Some(now);
+            failure.is_lossy |= is_from_target;
+        }
+        self.handle_frame(now);
+    }
+
+    /// Records that a peer has been heard. If it has a better grade and this host has already left the view, the link is lossy.
+    pub(super) fn record_peer_contact(&mut self, host: &str) {
+        if let Some(failure) = self.connectivity.failure.filter(|_| self.is_isolated()) {
+            let is_lossy = failure.is_lossy || self.connectivity.grade.is_worse_than(&self.grade_of(host));
+            self.connectivity.failure = Some(Failure { is_lossy, ..failure });
+        }
+    }
+
+    /// Records that a network fault has taken this host out of the view.
+    pub(super) fn record_network_fault(&mut self, now: Time) {
+        if !self.is_rule_disabled(Broken::NoHoldDown) {
+            (self.connectivity.must_settle, self.connectivity.unsteady_at) = (true, now);
+            self.connectivity.damper.record_fault(now);
+        }
+    }
+
+    /// Compares this host's grade with those of its peers, and updates the damper.
+    pub(super) fn update_connectivity(&mut self, now: Time, is_heartbeat: bool) {
+        let is_outranked = self.better_peers(now).next().is_some();
+        let since = self.connectivity.outranked_since.unwrap_or(now);
+        self.connectivity.outranked_since = is_outranked.then_some(since);
+        if !is_heartbeat {
+            return;
+        }
+        if !self.is_acked_within(now, self.timing.silence_timeout()) {
+            self.connectivity.unsteady_at = now;
+        }
+        if self.is_isolated() && self.must_leave_view(now) {
+            self.record_network_fault(now);
+        } else if self.has_delivery_failure() {
+            self.connectivity.damper.record_fault(now);
+        } else if self.serves() {
+            self.connectivity.damper.record_service(now);
+        }
+        let is_held_down = self.connectivity.damper.is_held_down(now);
+        self.set_grade(Grade { is_held_down, ..self.connectivity.grade });
+    }
+
+    pub(super) fn set_grade(&mut self, grade: Grade) {
+        if core::mem::replace(&mut self.connectivity.grade, grade) != grade {
+            self.agreement.stale = true;
+            self.outbox.queue_broadcast();
+        }
+    }
+
+    /// Returns whether this host must hand its slices over to a better peer in the view.
+    pub(super) fn must_hand_over(&self, now: Time) -> bool {
+        let may_begin = self.has_delivery_failure() || !self.connectivity.is_improving;
+        self.is_long_outranked(now)
+            && may_begin
+            && !self.is_isolated()
+            && self.better_peers(now).any(|p| p.alive)
+    }
+
+    /// Returns whether this host must leave the view, or stay out of it.
+    pub(super) fn must_leave_view(&self, now: Time) -> bool {
+        let cannot_wait = || self.unresponsive_peers(now).next().is_some();
+        let cannot_hand_over = || self.is_long_outranked(now) && !self.must_hand_over(now);
+        let yields = self.connectivity.failure.is_some()
+            && self.better_peers(now).next().is_some()
+            && (self.is_isolated()
+                || !self.connectivity.is_improving && (cannot_wait() || cannot_hand_over()));
+        yields || self.is_cut_off(now)
+    }
+
+    /// Returns whether this host must not start listening yet.
+    pub(super) fn must_stay_out(&self, now: Time) -> bool {
+        let serves_instead = |p: &Peer| {
+            p.report.state.is_serving()
+                && !self.grade_of(&p.report.host).is_worse_than(&self.connectivity.grade)
+        };
+        self.must_leave_view(now)
+            || self.connectivity.must_settle
+                && !self.is_steady(now)
+                && self.membership.live_peers().any(serves_instead)
+    }
+
+    /// Returns whether a majority, or every peer that may be running, has acknowledged a report that is at most `limit` old.
+    ///
+    /// With [`Partition::Majority`], the first host of a pair is a quorum by itself.
+    pub(super) fn is_acked_within(&self, now: Time, limit: Duration) -> bool {
+        let in_time = |p: &Peer| p.has_acked_within(now, limit);
+        let is_quorum_alone = self.partition == Partition::Majority
+            && self.partition.allows_serving(&self.cluster, |host| *host == self.me);
+        let mut live = self.membership.live_peers().peekable();
+        is_quorum_alone || self.is_majority(in_time) || live.peek().is_some() && live.all(in_time)
+    }
+
+    /// Returns the timeout for a timely acknowledgement: two heartbeat intervals, plus half an interval for the reply.
+    pub(super) fn ack_timeout(&self) -> Duration {
+        self.timing.heartbeat * 5 / 2
+    }
+
+    /// Returns the peers that have a better grade, could take over and may be running.
+    fn better_peers(&self, now: Time) -> impl Iterator<Item = &Peer> {
+        let grade = self.connectivity.grade;
+        self.configured_peers().take_while(move |_| grade.has_fault()).filter(move |p| {
+            grade.is_worse_than(&self.grade_of(&p.report.host))
+                && self.could_take_over(&p.report)
+                && self.may_be_running(now, p)
+        })
+    }
+
+    fn could_take_over(&self, report: &Report) -> bool {
+        // A joining host may lack a quorum for good, and one of the previous release may be waiting for this host.
+        let may_join =
+            self.partition == Partition::Serve && self.protocol_version(&report.host) >= GRADED_PROTOCOL;
+        (report.state.is_serving() || report.state == HostState::Joining && may_join)
+            && report.config == self.cluster.config
+            && (!report.no_delivery || self.grade_of(&report.host).serves_some_clients)
+            && self.cluster.services.iter().any(|service| service.may_run_on(&self.cluster, &report.host))
+    }
+
+    /// Returns whether a peer is heard, or its silence could be due to the fault that makes this host's probes fail.
+    fn may_be_running(&self, now: Time, peer: &Peer) -> bool {
+        let silence = now.since(peer.heard);
+        let is_hidden_by = |failure: Failure| {
+            failure.since.since(peer.heard) <= DETECTION_TIME + self.timing.lease
+                && (failure.contact.is_none() || failure.is_lossy && silence < LOSSY_PEER_TIMEOUT)
+        };
+        silence < self.expiry() || self.connectivity.failure.is_some_and(is_hidden_by)
+    }
+
+    fn is_long_outranked(&self, now: Time) -> bool {
+        self.connectivity.outranked_since.is_some_and(|since| now.since(since) >= DETECTION_TIME)
+    }
+
+    /// Returns whether nothing has reached this host from outside the cluster for so long that it has no clients to lose, while a
+    /// silent peer may be standing by for it.
+    fn is_cut_off(&self, now: Time) -> bool {
+        let contact =
+            self.connectivity.failure.map_or(now, |failure| failure.contact.unwrap_or(failure.since));
+        now.since(contact.min(self.isolation.last_frame)) >= self.timing.isolation_timeout()
+            && self.partition == Partition::Serve
+            && self.has_silent_peer(now)
+    }
+
+    fn has_silent_peer(&self, now: Time) -> bool {
+        let heard = self.configured_peers().filter(|p| now.since(p.heard) < self.timing.silence_timeout());
+        heard.count() < self.cluster.hosts.keys().filter(|host| **host != self.me).count()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,216 @@
+//! Schedules the probes of one IP version, one at a time.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use onemac_core::time::{Time, Timing};
+
+use super::target::{History, Target};
+use super::{Peers, Probe};
+use crate::arp_budget::{ArpBudget, ROUTER_PROBES};
+
+/// Interval between probes while nothing is in doubt.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which a probe counts as lost, unless the result is urgent or the lease leaves time to wait longer.
+const TIMEOUT: Duration = Duration::from_millis(200);
+/// Number of replies in a row that end a doubt.
+const CONFIRMATIONS: u32 = 2;
+
+/// A probe that is waiting for its reply.
+#[derive(Clone, Copy, Debug)]
+struct Outstanding {
+    target: IpAddr,
+    sent: Time,
+    /// When to look for the reply next.
+    poll_at: Time,
+}
+
+#[derive(Debug)]
+pub(super) struct Prober {
+    /// The timeout while the peers are unresponsive. Three of them must leave time to yield before the peers' leases expire.
+    urgent_timeout: Duration,
+    /// The routers, or else at most one client. Only the probes to the first one count in `history`. The others are probed in turn, for
+    /// the status, and replace it if it stops replying.
+    targets: Vec<Target>,
+    probes_clients: bool,
+    history: History,
+    /// Whether any probe has been answered.
+    has_answered: bool,
+    /// Whether the agent has been stalled since the last reply.
+    is_outdated: bool,
+    /// Whether the silence of the target says nothing about this host.
+    is_excused: bool,
+    outstanding: Option<Outstanding>,
+    /// When the next regular probe is due, and the number of those so far.
+    next_regular: Time,
+    rounds: usize,
+    /// Number of probes to send without waiting for the interval.
+    hurried: u32,
+    /// Whether a frame from the silent target has already caused a probe.
+    has_retried: bool,
+    budget: ArpBudget,
+}
+
+impl Prober {
+    pub fn new(Timing { heartbeat, lease }: Timing) -> Self {
+        let urgent_timeout = (lease.saturating_sub(heartbeat * 5) / 2).max(heartbeat / 2) / 3;
+        Prober {
+            urgent_timeout: urgent_timeout.min(INTERVAL / 2),
+            targets: Vec::new(),
+            probes_clients: false,
+            history: History::default(),
+            has_answered: false,
+            is_outdated: false,
+            is_excused: false,
+            outstanding: None,
+            next_regular: Time::default(),
+            rounds: 0,
+            hurried: 0,
+            has_retried: false,
+            budget: ArpBudget::new(),
+        }
+    }
+
+    /// Sets the routers, and whether to probe a client instead.
+    pub fn set_routers(&mut self, routers: Vec<IpAddr>, probes_clients: bool) {
+        let was_probing_clients = std::mem::replace(&mut self.probes_clients, probes_clients);
+        if was_probing_clients && probes_clients {
+            return;
+        }
+        self.targets.retain(|target| !was_probing_clients && routers.contains(&target.address));
+        if self.targets.is_empty() {
+            (self.history, self.has_answered, self.is_excused) = Default::default();
+            (self.outstanding, self.next_regular) = Default::default();
+        }
+        for router in routers {
+            if self.target(router).is_none() {
+                self.targets.push(Target::new(router, None));
+            }
+        }
+    }
+
+    /// Makes a client the target, unless there is a router or the current target replies.
+    pub fn offer_client(&mut self, client: IpAddr, mac: [u8; 6]) {
+        if self.probes_clients && !self.has_responsive_target() && self.target(client).is_none() {
+            (self.targets, self.outstanding) = (vec![Target::new(client, Some(mac))], None);
+            self.has_retried = false;
+        }
+    }
+
+    /// Returns whether a frame comes from a target. If so, and the target has been silent, it may have come back.
+    pub fn handle_frame_from(&mut self, mac: [u8; 6]) -> bool {
+        let is_target = self.targets.iter().any(|target| target.mac == Some(mac));
+        if is_target && self.history.is_silent() && !std::mem::replace(&mut self.has_retried, true) {
+            self.hurried = 1;
+        }
+        is_target
+    }
+
+    /// Returns whether a reply comes from a target.
+    pub fn handle_reply(&mut self, address: IpAddr, mac: [u8; 6]) -> bool {
+        let Some(index) = self.target(address) else { return false };
+        self.targets[index].mac = Some(mac);
+        if self.outstanding.take_if(|probe| probe.target == address).is_some() {
+            self.record(index, true);
+        }
+        true
+    }
+
+    /// Advances to `now`, and returns the probe to send. `needs_check` means that the peers have just given a reason for doubt.
+    pub fn poll(&mut self, now: Time, peers: Peers, needs_check: bool) -> Option<Probe> {
+        let timeout =
+            if peers.unresponsive > 0 { self.urgent_timeout } else { TIMEOUT.max(self.urgent_timeout) };
+        if let Some(lost) = self.outstanding.take_if(|probe| now >= probe.sent + timeout)
+            && let Some(index) = self.target(lost.target)
+        {
+            self.record(index, false);
+        }
+        if needs_check && !self.history.is_failing {
+            self.hurried = CONFIRMATIONS;
+        }
+        // A client may have left, and a router may be configured not to reply to this host.
+        let is_expected_to_reply = self.has_answered && !self.probes_clients;
+        let is_excusable = !is_expected_to_reply && self.history.is_silent() && !peers.miss_probes;
+        self.is_excused = is_excusable && (self.is_excused || peers.are_steady);
+        let is_due = self.outstanding.is_none() && self.next_deadline().is_some_and(|due| now >= due);
+        let probe = is_due.then(|| self.send(now));
+        if let Some(probe) = &mut self.outstanding {
+            // A reply does not wake the agent, so look for it early if another probe is to follow.
+            let is_in_doubt = self.hurried > 0 || self.history.is_failing || !self.has_answered;
+            let wait = if is_in_doubt { self.urgent_timeout.min(TIMEOUT / 4) } else { timeout };
+            probe.poll_at = (now + wait).min(probe.sent + timeout);
+        }
+        probe
+    }
+
+    pub fn next_deadline(&self) -> Option<Time> {
+        let next = if self.hurried > 0 { Time::default() } else { self.next_regular };
+        let next = next.max(self.budget.available_at(ROUTER_PROBES));
+        (!self.targets.is_empty()).then(|| self.outstanding.map_or(next, |probe| probe.poll_at))
+    }
+
+    /// Returns whether the probes are answered, or `None` if that is unknown.
+    pub fn result(&self) -> Option<bool> {
+        match self.history.is_failing {
+            true => (!self.is_excused).then_some(false),
+            false => (self.has_answered && !self.is_outdated).then_some(true),
+        }
+    }
+
+    pub fn is_improving(&self) -> bool {
+        self.history.is_failing && self.history.lost_of_last(1) == 0
+    }
+
+    /// Probes again at once. The reply to an outstanding probe may have been dropped during the stall.
+    pub fn handle_stall(&mut self) {
+        (self.is_outdated, self.outstanding, self.hurried) = (true, None, self.hurried.max(1));
+    }
+
+    pub fn router_states(&self) -> impl Iterator<Item = (IpAddr, bool)> {
+        let routers = self.targets.iter().filter(|target| !self.probes_clients && target.mac.is_some());
+        routers.map(|router| (router.address, router.is_reliable()))
+    }
+
+    pub fn probes_clients(&self) -> bool {
+        self.probes_clients
+    }
+
+    pub fn has_responsive_target(&self) -> bool {
+        self.targets.iter().any(Target::is_responsive)
+    }
+
+    fn send(&mut self, now: Time) -> Probe {
+        let index = if self.hurried > 0 { 0 } else { self.rounds % self.targets.len() };
+        self.rounds += usize::from(self.hurried == 0);
+        (self.hurried, self.next_regular) = (self.hurried.saturating_sub(1), now + INTERVAL);
+        self.budget.spend(now, ROUTER_PROBES);
+        let target = self.targets[index];
+        self.outstanding = Some(Outstanding { target: target.address, sent: now, poll_at: now });
+        Probe { target: target.address, mac: target.mac.filter(|_| target.is_responsive()) }
+    }
+
+    fn record(&mut self, index: usize, is_answered: bool) {
+        self.targets[index].record(is_answered);
+        let was_silent = self.history.is_silent();
+        if index == 0 {
+            self.history.record(is_answered);
+            self.is_outdated &= !is_answered;
+            (self.has_answered, self.has_retried) =
+                (self.has_answered || is_answered, self.has_retried && !is_answered);
+            self.hurried = match (self.history.is_failing, is_answered) {
+                (false, false) => CONFIRMATIONS,
+                // Scattered replies are not followed up, which would exhaust a router's rate limit.
+                (true, true) if was_silent => ROUTER_PROBES as u32 - 1,
+                (true, false) => 0,
+                (_, true) => self.hurried,
+            };
+        }
+        if let Some(responsive) = self.targets.iter().position(Target::is_responsive) {
+            self.targets.swap(0, responsive);
+        }
+    }
+
+    fn target(&self, address: IpAddr) -> Option<usize> {
+        self.targets.iter().position(|target| target.address == address)
+    }
+}
