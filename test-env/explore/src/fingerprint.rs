@@ -4,10 +4,13 @@
 //! current time. Data that can no longer affect a decision is omitted. Everything else in a node is included, and
 //! fields are only excluded by name. A new field in the core therefore becomes part of the fingerprint automatically,
 //! and at worst the search fails to terminate.
+//!
+//! A timer that is running must not be omitted. Consecutive states would be merged, so the timer would never fire.
 
 use std::fmt::Display;
 use std::time::Duration;
 
+use onemac_core::health::MAX_HOLD_DOWN;
 use onemac_core::time::{Time, Timing};
 use serde::ser::{self, Serialize};
 
@@ -16,10 +19,10 @@ use crate::host::Host;
 
 /// Fields that are omitted from all fingerprints, because they are constant during a run or implied by other fields.
 #[rustfmt::skip]
-const CONSTANT: [&str; 15] = [
+const CONSTANT: [&str; 16] = [
     "cluster", "timing", "partition", "definition", "me", "mac",
     // No host tracks connections for the service. See [`Host`].
-    "connections", "orphans", "orphaned", "orphaned_until",
+    "connections", "orphans", "orphaned", "orphaned_until", "served_at",
     // Sequence numbers are reserved in blocks of ten thousand.
     "seq_limit",
     // Only the most recently requested change matters, so its ID is irrelevant.
@@ -31,8 +34,11 @@ const CONSTANT: [&str; 15] = [
     "hold",
 ];
 
-/// The field that records how long a host has been free of faults.
-const STABILITY: &str = "stability";
+/// The field that records when a host last had a fault. Once the hold-down has ended, it only decides whether the next
+/// fault is a repeat. The search assumes that it is, and does not wait for the minute after which it no longer would be.
+const LAST_FAULT: &str = "last_fault";
+/// The field that records when acknowledgements were last late. It is reset whenever it starts to matter.
+const UNSTEADY_AT: &str = "unsteady_at";
 
 fn is_constant(of: &str, field: &str) -> bool {
     match (of, field) {
@@ -52,9 +58,8 @@ pub struct Fingerprinter {
     horizons: ([(&'static str, i64); 7], i64),
     /// Whether a node is being serialised, in which case `heard` and `stamp` are omitted from its reports.
     in_node: bool,
-    /// Whether the search must cover every path. A search that only has to find one violation may ignore how long a
-    /// host has been free of faults.
-    complete: bool,
+    /// Horizons for the timers of the current node that only matter while they are running.
+    timers: [(&'static str, i64); 2],
 }
 
 impl Fingerprinter {
@@ -67,7 +72,7 @@ impl Fingerprinter {
             horizon: horizons.1,
             horizons,
             in_node: false,
-            complete: config.mutation.is_none(),
+            timers: [(LAST_FAULT, 0), (UNSTEADY_AT, 0)],
         }
     }
 
@@ -92,6 +97,15 @@ impl Fingerprinter {
         let longest = (config.timing.lease + config.timing.heartbeat).as_nanos() as u64;
         self.out.extend(slept.min(longest).to_le_bytes());
         self.now -= slept;
+        if let Some(node) = &host.node {
+            let horizon =
+                |is_running, length: Duration| if is_running { length.as_nanos() as i64 } else { 0 };
+            let steady = config.timing.lease.max(config.timing.heartbeat * 10);
+            self.timers = [
+                (LAST_FAULT, horizon(node.is_damper_running(), MAX_HOLD_DOWN)),
+                (UNSTEADY_AT, horizon(node.must_settle(), steady)),
+            ];
+        }
         self.in_node = true;
         self.write(&host.node);
         self.in_node = false;
@@ -120,13 +134,15 @@ impl Fingerprinter {
         tests::FIELDS.with_borrow_mut(|all| all.insert(name.to_owned()));
         // A report's `heard` field was evaluated on arrival, and its stamp is serialised separately.
         let redundant = self.in_node && of == "Report" && (name == "heard" || name == "stamp");
-        let ignored = !self.complete && name == STABILITY;
-        if is_constant(of, name) || redundant || ignored {
+        if is_constant(of, name) || redundant {
             return Ok(());
         }
         let (by_field, default) = self.horizons;
-        self.horizon =
-            by_field.iter().find(|(field, _)| *field == name).map_or(default, |&(_, horizon)| horizon);
+        self.horizon = by_field
+            .iter()
+            .chain(&self.timers)
+            .find(|(field, _)| *field == name)
+            .map_or(default, |&(_, horizon)| horizon);
         value.serialize(&mut *self)?;
         self.horizon = default;
         Ok(())
@@ -143,7 +159,8 @@ fn time_horizons(timing: &Timing) -> ([(&'static str, i64); 7], i64) {
     let by_field = [
         // A host that has been silent for the expiry period is down.
         ("heard", ns(expiry)),
-        // A host that receives no frames for this long is isolated.
+        // A host that receives no frames for this long is isolated. The ten seconds after which a lone host gives up
+        // are not modelled.
         ("last_frame", ns(silence)),
         ("back", ns(back)),
         // This timestamp only matters for hosts with a different protocol version.
@@ -412,7 +429,7 @@ mod tests {
         let timing = config.timing;
         assert!(World::settled(&mut Store::new(config, false)).is_ok());
         let horizons = time_horizons(&timing).0.map(|(field, _)| field);
-        let named = CONSTANT.into_iter().chain(horizons).chain([STABILITY]);
+        let named = CONSTANT.into_iter().chain(horizons).chain([LAST_FAULT, UNSTEADY_AT]);
         let missing: Vec<&str> =
             named.filter(|name| !FIELDS.with_borrow(|all| all.contains(*name))).collect();
         assert!(missing.is_empty(), "a node has no fields {missing:?}");

@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use onemac_core::grade::Grade;
 use onemac_core::node::{
     Action, Change, Checkpoint, ConnectionTracking, Event, Input, Node, Recipients, StartParams,
 };
@@ -19,6 +20,17 @@ use crate::config::{Config, SERVICE};
 use crate::invariants::{Invariant, Violation};
 use crate::network::{HostIndex, Link, MAX_HOSTS, index_of, name};
 use crate::numbering::{Numbering, Reference, SentReports};
+
+/// A report on a link.
+#[derive(Clone, Debug, Serialize)]
+pub struct Message {
+    /// The link that carries it.
+    pub link: Link,
+    /// The report, with the link's sequence numbers.
+    pub report: Arc<Report>,
+    /// The sender's grade, which the daemon attaches to each report.
+    pub grade: Grade,
+}
 
 /// A request to the kernel.
 #[derive(Clone, Debug, Serialize)]
@@ -93,8 +105,8 @@ pub enum HostEvent {
 /// Output produced by an event on a host.
 #[derive(Debug, Default)]
 pub struct StepOutput {
-    /// Reports sent, in order, each with its link.
-    pub sent: Vec<(Link, Report)>,
+    /// Reports sent, in order.
+    pub sent: Vec<Message>,
     /// Views that the agent was using when it sent those reports.
     pub views: Vec<View>,
     /// An event that should only occur as the result of a fault, if there was one.
@@ -174,7 +186,7 @@ impl Host {
         &mut self,
         config: &Config,
         event: HostEvent,
-        received: Vec<Arc<Report>>,
+        received: Vec<Message>,
         tracing: bool,
     ) -> Result<StepOutput, Violation> {
         let mut output = StepOutput { trace: tracing.then(Vec::new), ..StepOutput::default() };
@@ -184,7 +196,10 @@ impl Host {
         };
         match event {
             HostEvent::Receive(_, has_frame) => {
-                let reports = received.into_iter().map(|report| self.receive(report)).collect();
+                for message in &received {
+                    self.receive_grade(config, message, &mut output)?;
+                }
+                let reports = received.into_iter().map(|message| self.receive(message)).collect();
                 // Delivering the frame before the report would be a separate step, which would send a heartbeat that
                 // does not acknowledge the report.
                 self.feed(config, Input::ReportsReceived(reports), &mut output)?;
@@ -272,15 +287,35 @@ impl Host {
     }
 
     /// Converts a report to the form in which it travels on one link. A receiver only reads its own acknowledgement.
-    fn send(&mut self, link: Link, mut report: Report) -> Report {
+    fn send(&mut self, link: Link, mut report: Report) -> Message {
         report.stamp = self.sent[usize::from(link.to)].send(report.stamp);
         report.heard.retain(|host, _| host == name(link.to));
-        report
+        let grade = self.node.as_ref().map(|node| node.grade_of(name(self.index))).unwrap_or_default();
+        Message { link, report: Arc::new(report), grade }
+    }
+
+    /// Passes the sender's grade to the agent if the message is new and changes it.
+    fn receive_grade(
+        &mut self,
+        config: &Config,
+        message: &Message,
+        output: &mut StepOutput,
+    ) -> Result<(), Violation> {
+        let Message { report, grade, .. } = message;
+        let is_news = self.node.as_ref().is_some_and(|node| {
+            let is_stale =
+                node.peer_reports().any(|(last, stamp)| last.host == report.host && stamp >= report.stamp);
+            !is_stale && node.grade_of(&report.host) != *grade
+        });
+        match is_news {
+            true => self.feed(config, Input::Grade { host: report.host.clone(), grade: *grade }, output),
+            false => Ok(()),
+        }
     }
 
     /// Converts a report that has arrived to the form in which the agent receives it.
-    fn receive(&self, report: Arc<Report>) -> ReceivedReport {
-        let sent = &self.sent[usize::from(index_of(&report.host))];
+    fn receive(&self, Message { link, report, .. }: Message) -> ReceivedReport {
+        let sent = &self.sent[usize::from(link.from)];
         let mut received = ReceivedReport::for_receiver(name(self.index), report);
         received.acknowledged = received.acknowledged.map(|ack| sent.translate(ack));
         received
@@ -403,7 +438,7 @@ impl Host {
                     }
                     for link in Link::outbound(self.index, config.hosts) {
                         if !matches!(&to, Recipients::One(host) if host != name(link.to)) {
-                            output.sent.push((link, self.send(link, (*report).clone())));
+                            output.sent.push(self.send(link, (*report).clone()));
                         }
                     }
                     output.views.extend(self.node.as_ref().and_then(|node| node.view().cloned()));

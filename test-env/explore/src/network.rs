@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use serde::Serialize;
+
 /// Largest number of hosts in a search.
 pub const MAX_HOSTS: usize = 3;
 
@@ -24,7 +26,7 @@ pub fn index_of(name: &str) -> HostIndex {
 }
 
 /// The path that reports take from one host to another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Link {
     /// The sender.
     pub from: HostIndex,

@@ -14,7 +14,7 @@ use onemac_core::view::{Cluster, View, ViewId};
 
 use crate::config::{Config, SERVICE};
 use crate::fingerprint::Fingerprinter;
-use crate::host::{Host, HostEvent, KernelRequest};
+use crate::host::{Host, HostEvent, KernelRequest, Message};
 use crate::invariants::Violation;
 use crate::network::{Link, MAX_HOSTS, MAX_LINKS, index_of};
 use crate::numbering::{Numbering, Reference};
@@ -72,8 +72,7 @@ struct StoredHost {
 /// An interned report, with the reports that it refers to.
 struct StoredReport {
     fingerprint: u64,
-    link: Link,
-    report: Arc<Report>,
+    message: Message,
     references: Vec<Reference>,
 }
 
@@ -183,8 +182,7 @@ impl Store {
                 *host = self.intern_host(before.hosts[*host as usize].host.clone());
             }
             for report in reports.filter(|report| **report != STALE) {
-                let stored = &before.reports[*report as usize];
-                *report = self.intern_report(stored.link, Arc::clone(&stored.report));
+                *report = self.intern_report(before.reports[*report as usize].message.clone());
             }
         }
         self.max_hosts = self.max_hosts.max(self.hosts.len() * 2);
@@ -237,16 +235,17 @@ impl Store {
     }
 
     /// Interns a report and returns its index.
-    fn intern_report(&mut self, link: Link, report: Arc<Report>) -> u32 {
-        let fingerprint = self.fingerprinter.value(&(link.to, &report));
+    fn intern_report(&mut self, message: Message) -> u32 {
+        let fingerprint = self.fingerprinter.value(&message);
         if let Some(&index) = self.report_indices.get(&fingerprint) {
             return index;
         }
+        let (link, report) = (message.link, &message.report);
         let mut references = vec![Reference::Report(link, report.stamp)];
         references.extend(report.heard.values().map(|&ack| Reference::Report(link.reverse(), ack)));
-        self.add_view_members(&report, &mut references);
+        self.add_view_members(report, &mut references);
         let index = self.reports.len() as u32;
-        self.reports.push(StoredReport { fingerprint: fingerprint as u64, link, report, references });
+        self.reports.push(StoredReport { fingerprint: fingerprint as u64, message, references });
         self.report_indices.insert(fingerprint, index);
         index
     }
@@ -280,7 +279,7 @@ impl Store {
         let received = match event {
             HostEvent::Receive(reports, _) => {
                 let fresh = reports.into_iter().flatten().filter(|&report| report != STALE);
-                fresh.map(|report| Arc::clone(&self.reports[report as usize].report)).collect()
+                fresh.map(|report| self.reports[report as usize].message.clone()).collect()
             }
             _ => Vec::new(),
         };
@@ -289,8 +288,7 @@ impl Store {
             self.views.borrow_mut().entry(view.id).or_insert(view);
         }
         let host = self.intern_host(host);
-        let sent =
-            output.sent.into_iter().map(|(link, report)| (link, self.intern_report(link, Arc::new(report))));
+        let sent = output.sent.into_iter().map(|message| (message.link, self.intern_report(message)));
         let sent = sent.collect();
         Ok(Transition {
             host,
@@ -303,7 +301,7 @@ impl Store {
     /// Returns whether a host would ignore a report as stale.
     pub fn is_stale(&self, host: u32, report: u32) -> bool {
         report == STALE || {
-            let StoredReport { link, report, .. } = &self.reports[report as usize];
+            let Message { link, report, .. } = &self.reports[report as usize].message;
             report.stamp <= self.hosts[host as usize].received[usize::from(link.from)]
         }
     }
@@ -353,11 +351,12 @@ impl Store {
         if let Some(&renumbered) = self.renumbered_reports.get(&key) {
             return renumbered;
         }
-        let (link, mut report) = (stored.link, (*stored.report).clone());
+        let mut message = stored.message.clone();
+        let (link, report) = (message.link, Arc::make_mut(&mut message.report));
         report.stamp = self.numbering.stamp(link, report.stamp);
         report.heard.values_mut().for_each(|ack| *ack = self.numbering.stamp(link.reverse(), *ack));
         report.view = report.view.map(|view| self.rename_view(view));
-        let renumbered = self.intern_report(link, Arc::new(report));
+        let renumbered = self.intern_report(message);
         self.renumbered_reports.insert(key, renumbered);
         renumbered
     }

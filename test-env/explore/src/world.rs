@@ -72,6 +72,11 @@ impl World {
         }
     }
 
+    /// Returns the hosts that serve the slice.
+    pub fn owners(&self, store: &Store) -> Vec<HostIndex> {
+        invariants::owners(&self.properties(store)[..usize::from(self.host_count)]).collect()
+    }
+
     fn hosts(&self) -> &[u32] {
         &self.hosts[..usize::from(self.host_count)]
     }
@@ -210,7 +215,8 @@ impl World {
         }
     }
 
-    fn next_routine_step(&self, store: &Store) -> Option<Step> {
+    /// Returns the step that [`Schedule::Fixed`] takes next, unless the agents and kernels are idle.
+    pub fn next_routine_step(&self, store: &Store) -> Option<Step> {
         let mut steps = Vec::new();
         self.steps(store, &mut steps);
         first_routine_step(&steps)

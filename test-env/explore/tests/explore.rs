@@ -96,43 +96,17 @@ fn detects_claims_released_before_kernel_update() {
     assert_mutation_detected(Mutation::ReportBeforeRelease, config(0, &[], true));
 }
 
+/// A host that resumes reads its peer's claim before it sends anything, so a link must fail as well.
 #[test]
 fn detects_missing_guards_after_pause() {
-    assert_mutation_detected(Mutation::NoGuards, config(1, &[FaultKind::Pause], false));
+    let config = config(2, &[FaultKind::Pause, FaultKind::Cut], false);
+    let config = Config { schedule: Schedule::Fixed, once: true, ..config };
+    assert_eq!(assert_mutation_detected(Mutation::NoGuards, config), Invariant::SingleOwner);
 }
 
 #[test]
 fn detects_lease_renewal_without_acknowledgements() {
     assert_mutation_detected(Mutation::NoAcknowledgements, config(1, &[FaultKind::Cut], false));
-}
-
-/// The two links fail one after the other, and then recover one after the other. Host b then hears from a, which is
-/// serving without having heard from b and may take the slice as soon as the operator resumes it.
-#[test]
-fn detects_lease_that_ignores_returning_host() {
-    assert_mutation_detected(Mutation::IgnoreCandidates, config(2, &[FaultKind::Cut], true));
-}
-
-/// A host that briefly receives nothing must not keep its lease by excluding the peers that it cannot hear.
-#[test]
-fn detects_briefly_silent_peer_treated_as_down() {
-    assert_mutation_detected(Mutation::IgnoreSilentPeers, config(2, &[FaultKind::Cut], false));
-}
-
-/// An agent that resumes an incarnation must know which peers have not acknowledged the lease.
-#[test]
-fn detects_restart_that_forgets_silent_peers() {
-    assert_mutation_detected(
-        Mutation::CheckpointOmitsSilentPeers,
-        config(2, &[FaultKind::Cut, FaultKind::Crash], false),
-    );
-}
-
-/// A joining host that does not hear from a peer must wait longer than the lease that is based on its own first
-/// reports.
-#[test]
-fn detects_too_short_listening_period() {
-    assert_mutation_detected(Mutation::ShortListening, config(2, &[FaultKind::Crash, FaultKind::Cut], false));
 }
 
 #[test]

@@ -9,6 +9,7 @@ use alloc::vec::Vec;
 use super::lease::is_overdue;
 use super::membership::Peer;
 use super::{Checkpoint, Node};
+use crate::grade::Grade;
 use crate::report::{Report, Stamp};
 use crate::time::{Time, Timing};
 use crate::view::{Member, View, ViewId};
@@ -36,6 +37,16 @@ impl Node {
         self.agreement.view.as_ref()
     }
 
+    /// Returns whether the damper's hold-down was still running in the last step.
+    pub fn is_damper_running(&self) -> bool {
+        self.connectivity.damper.is_held_down(self.last_step)
+    }
+
+    /// Returns whether this host will rejoin only on steady acknowledgements.
+    pub fn must_settle(&self) -> bool {
+        self.connectivity.must_settle
+    }
+
     /// Returns the latest report of each peer, with its stamp.
     pub fn peer_reports(&self) -> impl Iterator<Item = (&Report, Stamp)> {
         self.membership.peers.values().map(|peer| (&*peer.report, peer.stamp))
@@ -46,6 +57,7 @@ impl Node {
         // Tables are recomputed on demand.
         self.agreement.tables.clear();
         // An empty entry is equivalent to a missing one.
+        self.membership.grades.retain(|_, grade| *grade != Grade::default());
         self.handover.handed.retain(|_, handed| !handed.is_empty());
         for (name, peer) in &mut self.membership.peers {
             // With several peers, those that came back within the silence threshold are no evidence of isolation.
