@@ -73,7 +73,7 @@ pub(crate) fn ensure(
     if is_within {
         return Ok(());
     }
-    let what = format_args!(
+    let what = format!(
         "{}, which is the limit. Check that this is the right file, or import it in parts",
         reason()
     );

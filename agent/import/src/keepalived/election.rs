@@ -120,7 +120,7 @@ fn report_added_weights(trackers: &[Tracker], source: &mut Source) {
     let weighted: Vec<&Tracker> = trackers.iter().filter(|tracker| tracker.has_effective_weight()).collect();
     let [_, second, ..] = weighted[..] else { return };
     let titles: Vec<String> = weighted.iter().map(|tracker| tracker.title()).collect();
-    let what = format_args!(
+    let what = format!(
         "the weights of {} no longer add up: a host is healthy only if all of them pass. While one fails on every host, a \
          failure of another moves nothing. If one tests something that the hosts share, such as a backend or an uplink, remove \
          it from the service's `check`",

@@ -121,7 +121,7 @@ pub(super) fn hooks(
     let is_ambiguous = trackers.iter().any(|tracker| tracker.weight == 0)
         || chosen.scripts.iter().any(|script| script.role == Role::Fault && !script.is_general);
     if let Some(tracker) = weighted.filter(|_| is_ambiguous) {
-        let what = format_args!(
+        let what = format!(
             "when {} fails, keepalived runs the scripts for BACKUP, but onemac runs the `role_hooks` for `fault`. Adjust their \
              `when` if that matters",
             tracker.title()
