@@ -219,13 +219,15 @@ pub async fn check_running_agent(run_dir: &Path) -> Result<Diagnosis> {
         Err(error) => return Err(error),
     };
     report.probe_ages = answer.get("sees").and_then(Value::as_object).cloned().unwrap_or_default();
-    let status: Status = serde_json::from_value(answer).map_err(|error| {
+    let mut status: Status = serde_json::from_value(answer).map_err(|error| {
         failed!(
             "cannot parse the agent's reply: {error}; if the agent runs another version than this binary, \
              `onemac restart` upgrades it"
         )
     })?;
     report.vips.clone_from(&status.vips);
+    let drift = crate::observe::config_drift::note(run_dir, &status).await;
+    status.notes.extend(drift);
     cluster::check(&mut report, &status);
     machine::check(&mut report, Some(&status));
     config::check_running_agent(&mut report, &status).await;
