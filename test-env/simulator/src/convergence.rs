@@ -50,6 +50,12 @@ pub fn is_converged(world: &World) -> bool {
     world.hosts.iter().any(|h| h.node.is_some()) && world.hosts.iter().all(is_settled) && owned()
 }
 
+/// Returns whether every slice that can be served is accepted by some host.
+pub fn is_served(world: &World) -> bool {
+    let accepted = (0..world.hosts.len()).fold(Mask::default(), |all, h| all.or(&world.accepted_slices(h)));
+    expected_slices(world).iter().all(|wanted| wanted.minus(&accepted).is_empty())
+}
+
 fn is_settled(host: &Host) -> bool {
     host.node.as_ref().is_none_or(|node| node.state() == HostState::Serving && node.agreed())
 }

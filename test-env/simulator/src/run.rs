@@ -5,7 +5,7 @@ use onemac_core::node::{ASK_PAUSE_MAX, Partition};
 use crate::check::{Checks, liveness};
 use crate::clock::{MS, SimTime, nanos};
 use crate::config::{Config, Router, RunKind, on_slowest_clock};
-use crate::convergence::{describe_divergence, is_converged};
+use crate::convergence::{describe_divergence, is_converged, is_served};
 use crate::fault::PlannedFault;
 use crate::mask::Mask;
 use crate::name::name;
@@ -140,6 +140,15 @@ impl Run {
         self.world.settle_config();
         let returns = returning_hosts(&self.world, &mut SimRng::new(config.seed, 4));
         self.world.heal(|host| returns.contains(&host));
+        if config.router == Router::RateLimited {
+            // Hosts whose probes this router drops keep yielding to the others, so the shares never settle.
+            self.advance(start + config.recovery_bound(), |_| false)?;
+            if !self.advance(start + max_hold_down() * 2, is_served)? {
+                let text = describe_divergence(&self.world);
+                return Err(self.violation(Severity::PermanentOutage, "healed in time", text));
+            }
+            return Ok(self.world.now - start);
+        }
         // A host that received no VIP traffic or had a fault is held down for longer each time, and some faults only become
         // apparent after they have healed.
         let is_held = |w: &World| (0..w.hosts.len()).any(|host| w.is_held_down(host));

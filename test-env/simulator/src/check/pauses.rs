@@ -5,8 +5,8 @@
 use onemac_core::node::Event as Decision;
 use onemac_decisions::core_config::connection_tracking;
 
-use crate::clock::SimTime;
-use crate::config::{Config, RunKind};
+use crate::clock::{MS, SimTime};
+use crate::config::{Config, Router, RunKind};
 use crate::fault::{Fault, PlannedFault, TOLERATED_MS};
 use crate::files;
 use crate::mask::Mask;
@@ -30,6 +30,14 @@ impl Pauses {
         let (RunKind::Pauses(host), Some(first)) = (config.kind, plan.first()) else {
             return Pauses::default();
         };
+        // A host whose probes are never answered yields to its peers, with or without a pause.
+        if config.router == Router::RateLimited {
+            return Pauses::default();
+        }
+        // Pauses with less than a second between them count as one, because the host may not get to serve in between.
+        let end = |it: &PlannedFault| it.at + it.fault.duration_ms() * MS;
+        let mut series = plan.chunk_by(|a, b| b.at < end(a) + 1000 * MS);
+        let are_short = series.all(|it| end(&it[it.len() - 1]) - it[0].at <= TOLERATED_MS * MS);
         let stopped = plan.iter().filter(|it| matches!(it.fault, Fault::Freeze { stops_clock: true, .. }));
         let waits = connection_tracking(&files::file(config, 0).config).reset_after;
         let mut protected = Mask::default();
@@ -38,7 +46,7 @@ impl Pauses {
         }
         Pauses {
             frozen: Some((host, first.at)),
-            are_short: plan.iter().all(|it| it.fault.duration_ms() <= TOLERATED_MS),
+            are_short,
             allowed_losses: vec![stopped.count(); config.hosts],
             protected,
         }

@@ -9,7 +9,7 @@
 //! - The two hosts are partitioned (see [`crate::knowledge::Knowledge`]).
 //! - The kernel still applies a decision from the time of the partition, because later ones have not reached it yet.
 //! - The connection is on a host whose agent is dead and that is missing from the resetting host's config file.
-//! - The resetting host has woken up with a stopped clock, and the lease that it had then has not ended yet.
+//! - One of the two hosts has woken up with a stopped clock, and the lease that it had then has not ended yet.
 
 use onemac_decisions::agent::Agent;
 
@@ -31,7 +31,7 @@ pub(super) fn check(world: &World) -> Result<(), Violation> {
             let names_it = |agent: &Agent| agent.configs.active().host(&name(i)).is_some();
             let is_unheard_of = || host.node.is_none() && other.node.as_ref().is_some_and(|a| !names_it(a));
             if both.is_empty()
-                || world.now <= other.outdated_lease_until
+                || world.now <= other.outdated_lease_until.max(host.outdated_lease_until)
                 || is_unheard_of()
                 || knew_nothing()
                 || !other.kernel.is_lease_valid(other.clock.read(world.now))

@@ -24,14 +24,16 @@ impl World {
         kernel.alive = kernel.alive.minus(&lost);
     }
 
-    /// Returns the slices in which other hosts reset a host's connections.
+    /// Returns the slices in which other hosts reset a host's connections. Hosts that have just woken up with a stopped
+    /// clock are ignored, as in the check for resets.
     fn reset_connections(&self, host: usize) -> Mask {
         let kernel = &self.hosts[host].kernel;
         let others = self
             .hosts
             .iter()
             .enumerate()
-            .filter(|(i, other)| *i != host && other.kernel.is_lease_valid(other.clock.read(self.now)));
+            .filter(|(i, other)| *i != host && other.kernel.is_lease_valid(other.clock.read(self.now)))
+            .filter(|(_, other)| self.now > other.outdated_lease_until);
         others.fold(Mask::default(), |reset, (_, other)| {
             reset.or(&other.kernel.holds.resets_of(&kernel.alive, host, kernel))
         })

@@ -518,7 +518,7 @@ fn cluster_recovers_from_bidirectional_delay() {
     let bursts = |burst_ms| Impairment { burst_ms, ..Impairment::default() };
     let plan = [at(4000, Fault::Port { host: 1, into: bursts(687), out: bursts(535), ms: 60_000 })];
     for seed in 60..100 {
-        let router = if seed % 2 == 1 { Router::Plain } else { Router::RateLimited };
+        let router = if seed % 2 == 1 { Router::Plain } else { Router::LimitsEachSource };
         let config = Config { seed, router, ..config(4, Partition::Serve) };
         let mut world = World::new(config.clone(), &plan, Checks::new(&config, &plan));
         advance(&mut world, 12_000);

@@ -5,7 +5,6 @@ use onemac_sim::config::Config;
 use onemac_sim::fault::plan;
 use onemac_sim::run::run;
 use onemac_sim::summary::{Runs, Series, run_all};
-use onemac_sim::world::Severity;
 
 fn series(seeds: u64) -> Series {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -25,13 +24,7 @@ fn series(seeds: u64) -> Series {
 #[ignore = "slow; test-env/test runs it"]
 fn invariants_hold_in_two_thousand_runs() {
     let summary = run_all(&Series { max_violations: 20, ..series(2000) }, |_| {});
-    // Two runs show a limit that docs/safety.md lists: behind a router that rate-limits ARP, a host cannot tell
-    // reliably whether a fault is its own. No other run may violate anything.
-    let mut found: Vec<_> =
-        summary.violations.iter().map(|(seed, violation)| (*seed, violation.severity)).collect();
-    found.sort_by_key(|(seed, _)| *seed);
-    let known = [(816, Severity::TimeBound), (1454, Severity::Disruption)];
-    assert_eq!(found, known, "{:?}", summary.violations);
+    assert_eq!(summary.violations, []);
     assert_eq!(summary.runs, 2000);
     // Verify the fault coverage: there must be many faults of every kind, and partitions with an owner on each side.
     let counts = summary.counts;
@@ -52,6 +45,12 @@ fn invariants_hold_in_admin_runs() {
         let summary = run_all(&Series { from, runs: Runs::Admin, ..series(250) }, |_| {});
         assert_eq!((summary.violations, summary.runs), (vec![], 250));
     }
+}
+
+#[test]
+fn pauses_cost_no_connections() {
+    let summary = run_all(&Series { runs: Runs::Pauses, ..series(300) }, |_| {});
+    assert_eq!((summary.violations, summary.runs), (vec![], 300));
 }
 
 #[test]

@@ -70,7 +70,7 @@ fn is_detected(rule: &str, mutation: Mutation) -> bool {
         seeds: SEEDS,
         hosts: None,
         partition: None,
-        runs: Runs::Mixed,
+        runs: if ["catching-up", "reset-wait"].contains(&rule) { Runs::Pauses } else { Runs::Mixed },
         mutation,
         threads,
         max_violations: 1,

@@ -12,9 +12,9 @@ use onemac_sim::scenarios::{advance, at, bits, config, converged_cluster, cut, n
 use onemac_sim::world::World;
 
 const FOREVER: u64 = 3_600_000;
-/// Time after which both hosts have detected their router's rate limit.
-const CALIBRATED_MS: u64 = 10_000;
-const ROUTERS: [Router; 3] = [Router::Plain, Router::RateLimited, Router::None];
+/// Time after which both hosts have a history of answered probes.
+const WARM_UP_MS: u64 = 10_000;
+const ROUTERS: [Router; 3] = [Router::Plain, Router::LimitsEachSource, Router::None];
 
 fn pairs(routers: &[Router]) -> impl Iterator<Item = Config> {
     let pair =
@@ -36,7 +36,7 @@ fn boot(world: &mut World, host: usize) {
 fn failover_takes_one_expiry_behind_any_router() {
     for config in pairs(&ROUTERS) {
         let mut world = converged_cluster(&config);
-        advance(&mut world, CALIBRATED_MS);
+        advance(&mut world, WARM_UP_MS);
         let incarnation = node(&world, 1).incarnation();
         world.inject_fault(Fault::PowerCut { host: 0 });
         assert_owned_within(&mut world, 1100, [0, 16]);
@@ -56,8 +56,7 @@ fn host_that_stops_receiving_again_soon_after_a_repair_yields() {
     }
 }
 
-/// Earlier faults use up probe tokens and make the router look lossy. Faults of 300 ms or less are not covered: they pass
-/// the self-check, which leaves no tokens for the next one (see docs/safety.md).
+/// Earlier faults must not use up the probes that are needed to detect the next one.
 #[test]
 fn host_whose_receive_path_keeps_failing_yields_every_time() {
     let takes_over = |ms: &u64| {
@@ -94,7 +93,7 @@ fn repaired_receive_faults_are_not_reported_as_a_delivery_failure() {
 fn host_that_receives_few_frames_stays_out_of_service() {
     for seed in 0..70 {
         let mut world = converged_cluster(&Config { seed, ..config(2, Partition::Serve) });
-        advance(&mut world, CALIBRATED_MS);
+        advance(&mut world, WARM_UP_MS);
         let out = Impairment::default();
         world.inject_fault(Fault::Port { host: 0, into: Impairment { loss: 970, ..out }, out, ms: FOREVER });
         assert_owned_within(&mut world, 3000, [0, 16]);
@@ -153,7 +152,7 @@ fn host_that_loses_most_outgoing_frames_hands_over_behind_any_router() {
     let into = Impairment::default();
     for config in pairs(&ROUTERS) {
         let mut world = converged_cluster(&Config { hosts: 3, ..config });
-        advance(&mut world, CALIBRATED_MS);
+        advance(&mut world, WARM_UP_MS);
         world.inject_fault(Fault::Port { host: 0, into, out: Impairment { loss: 700, ..into }, ms: FOREVER });
         let has_yielded = |world: &World| node(world, 0).has_delivery_failure() && owned(world)[0] == 0;
         assert_eq!(world.run(world.now + 60_000 * MS, has_yielded), Ok(true), "{:?}", world.config);
@@ -193,7 +192,7 @@ fn survivor_serves_when_peer_and_only_neighbour_fail_together() {
     }
 }
 
-/// With some of these delays, the neighbour fails in the middle of the survivor's self-check.
+/// With some of these delays, the neighbour fails in the middle of the survivor's probes.
 #[test]
 fn survivor_serves_when_the_only_neighbour_fails_just_after_the_peer() {
     for ms in (100..500).step_by(4) {
@@ -461,14 +460,19 @@ fn outdated_checkpoint_causes_no_duplicate_ownership() {
     }
 }
 
-/// The router has fewer replies than the hosts have probes, so some hosts get none.
+/// The router has fewer replies than the hosts have probes, so some hosts get none and yield to the others.
 #[test]
-fn hosts_that_share_a_rate_limited_router_keep_their_slices() {
+fn hosts_that_share_a_rate_limited_router_keep_serving() {
     for seed in 0..3 {
-        let mut world =
-            converged_cluster(&Config { seed, router: Router::RateLimited, ..config(5, Partition::Serve) });
-        let before = owned(&world);
-        assert_eq!(world.run(world.now + 60_000 * MS, |world| owned(world) != before), Ok(false));
+        let config = Config { seed, router: Router::RateLimited, ..config(5, Partition::Serve) };
+        let mut world = World::new(config.clone(), &[], Checks::new(&config, &[]));
+        advance(&mut world, 10_000);
+        let is_served = |_: &u32| {
+            advance(&mut world, 1000);
+            owned(&world).iter().sum::<u32>() == 16
+        };
+        let seconds = (0..60).filter(is_served).count();
+        assert!(seconds >= 54, "seed {seed}: all slices were served in {seconds} of 60 samples");
     }
 }
 
@@ -476,14 +480,13 @@ fn hosts_that_share_a_rate_limited_router_keep_their_slices() {
 fn router_gets_about_one_probe_a_second_while_the_peer_is_down() {
     for config in pairs(&ROUTERS) {
         let mut world = converged_cluster(&config);
-        advance(&mut world, CALIBRATED_MS);
+        advance(&mut world, WARM_UP_MS);
         world.inject_fault(Fault::PowerCut { host: 0 });
         advance(&mut world, 5000);
         let before = world.counts.router_probes;
         advance(&mut world, 100_000);
         let probes = world.counts.router_probes - before;
-        let expected = if config.router == Router::RateLimited { 20..=40 } else { 90..=125 };
-        assert!(expected.contains(&probes), "{probes} probes in 100 s with {:?}", config.router);
+        assert!((90..=125).contains(&probes), "{probes} probes in 100 s with {:?}", config.router);
     }
 }
 

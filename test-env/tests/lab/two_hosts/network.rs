@@ -47,25 +47,6 @@ fn failover_succeeds_when_the_router_rate_limits_arp() -> Result<()> {
     h2_takes_over(Scenario::RouterLimitsArp, Duration::from_secs(3)).map(drop)
 }
 
-/// Otherwise the agents use up the limit, and their kernels cannot resolve the router.
-#[test]
-#[ignore = "needs root"]
-fn pair_slows_down_to_stay_below_the_routers_arp_limit() -> Result<()> {
-    let lab = Lab::build(&Plan::hosts(2).lease("3s"))?;
-    Scenario::RouterLimitsArp.prepare(&lab)?;
-    lab.start_agents()?;
-    lab.wait_settled()?;
-    lab.wait_until("fewer than one ARP request per second", PATIENCE * 2, || {
-        let capture = Capture::start(lab.router(), "eth0")?;
-        sleep(Duration::from_secs(8));
-        let is_request = |it: &&Frame| !it.outgoing && it.data[12..14] == [0x08, 0x06] && it.data[21] == 1;
-        let requests = capture.stop()?.iter().filter(is_request).count();
-        ensure!((1..8).contains(&requests), "{requests} requests in 8 s");
-        Ok(true)
-    })
-    .map(drop)
-}
-
 #[test]
 #[ignore = "needs root"]
 fn failover_succeeds_when_the_only_known_neighbour_is_unplugged() -> Result<()> {
