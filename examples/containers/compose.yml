@@ -10,7 +10,7 @@ services:
     security_opt: [systempaths=unconfined, apparmor=unconfined]
     # Mount the directory and not the file, so that `onemac apply` can replace the config.
     volumes: [/etc/onemac:/etc/onemac]
-    # A stopping agent waits up to drain_timeout (10 minutes by default) for its connections to close.
+    # A stopping agent waits up to timing.stop_timeout (30 seconds by default) for its connections to close.
     stop_grace_period: 11m
     healthcheck:
       test: [CMD, onemac, status, --check]

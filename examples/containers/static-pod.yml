@@ -9,7 +9,7 @@ spec:
   hostNetwork: true
   priority: 2000001000
   priorityClassName: system-node-critical
-  # A stopping agent waits up to drain_timeout (30 seconds in the guide) for its connections to close.
+  # A stopping agent waits up to timing.stop_timeout (30 seconds by default) for its connections to close.
   terminationGracePeriodSeconds: 60
   containers:
     - name: onemac
