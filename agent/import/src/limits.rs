@@ -73,9 +73,7 @@ pub(crate) fn ensure(
     if is_within {
         return Ok(());
     }
-    let what = format!(
-        "{}, which is the limit. Check that this is the right file, or import it in parts",
-        reason()
-    );
+    let what =
+        format!("{}, which is the limit. Check that this is the right file, or import it in parts", reason());
     Err(ImportErrors::one(Note::new(line, what)))
 }

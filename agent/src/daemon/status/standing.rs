@@ -68,7 +68,10 @@ impl Snapshot<'_> {
                 .map(|why| format!("{why}; still serving because no other host is available")),
         };
         ServiceEligibility {
-            eligible: matches!(exclusion, None | Some(NoDelivery | LinkedService | Check | HeldDown | Standby)),
+            eligible: matches!(
+                exclusion,
+                None | Some(NoDelivery | LinkedService | Check | HeldDown | Standby)
+            ),
             healthy: reason.is_none_or(Unhealthy::is_standby),
             why,
             excluded: exclusion,

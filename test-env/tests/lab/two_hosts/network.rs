@@ -71,7 +71,6 @@ fn host_that_receives_few_frames_yields() -> Result<()> {
     h2_takes_over_without_a_pause(Scenario::ReceivesLittle, 1)
 }
 
-/// The self-check is inconclusive behind such a router.
 #[test]
 #[ignore = "needs root"]
 fn host_that_receives_few_frames_yields_when_the_router_rate_limits_arp() -> Result<()> {
