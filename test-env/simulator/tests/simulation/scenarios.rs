@@ -346,7 +346,7 @@ fn quorum_takes_over_from_a_rebooted_host_that_hears_no_peer() {
     }
 }
 
-/// ns0 and ns3 are a quorum. Their self-checks can fail behind the rate-limited router, while they still hear ns2.
+/// ns0 and ns3 are a quorum. Their probes can fail behind the rate-limited router, while they still hear ns2.
 #[test]
 fn quorum_does_not_wait_for_a_joining_host_that_hears_no_peer() {
     let config = Config::persistent_from_seed(306_003_655, None, None);
