@@ -607,13 +607,9 @@ fn yaml_bombs_hit_resource_limits() {
 
 /// Very large inputs that stay within all limits are parsed completely.
 #[test]
-fn large_invalid_input_is_fully_reported() {
+fn report_of_large_invalid_input_is_bounded() {
     let keys: String = (0..30_000).map(|i| format!("key{i}: x\n")).collect();
-    assert_eq!(
-        parse("f", &keys).unwrap_err().len(),
-        30_000 + 4,
-        "every unknown key, and four that are missing"
-    );
+    assert_eq!(parse("f", &keys).unwrap_err().len(), 100 + 1, "the first errors, and a line about the rest");
     let long = format!("cluster: {}\n", "x".repeat(1_000_000));
     assert!(parse("f", &long).unwrap_err().to_string().len() < 2_000, "values and lines are cut");
 }

@@ -231,6 +231,9 @@ impl Agent {
         for (via, message) in messages {
             let Some(received) = self.exchange.receive(now, via, message) else { continue };
             self.unicasts.extend(received.unicasts);
+            if let Some(host) = received.incomplete_from.filter(|_| self.node.own_grade().has_failed()) {
+                self.handle(now, Input::IncompleteReport { host });
+            }
             let Some(message) = received.message else { continue };
             let host = message.host();
             let is_member = self.configs.is_known_host(host);

@@ -95,7 +95,9 @@ mod tests {
                     Some(Received { sender: [2; 6], version, packet, client_port: 40_000 })
                 );
                 assert!(frame.len() <= LENGTH);
-                (0..frame.len()).for_each(|length| drop(parse(&frame[..length])));
+                for length in 0..frame.len() {
+                    let _ = parse(&frame[..length]);
+                }
             }
             assert_eq!([Packet::SynAck, Packet::Reset].map(|packet| parse(&build(packet))), [None, None]);
         }

@@ -181,6 +181,11 @@ pub enum Input {
     },
     /// Like [`Input::Frame`], for a frame that a switch also sends on a blocked port. It does not end isolation.
     SwitchFrame,
+    /// A heartbeat has arrived without the rest of its report. This only shows that the sender is running.
+    IncompleteReport {
+        /// The sender.
+        host: String,
+    },
 }
 
 /// An action for the caller. Actions must be carried out in the order in which they are returned.

@@ -189,7 +189,7 @@ impl Node {
         };
         let was_alive = old.filter(|o| o.alive && isolated).map(|o| Arc::clone(&o.report));
         let served_at = old.filter(|_| !report.state.is_serving()).map_or(now, |o| o.served_at);
-        self.record_peer_contact(&report.host);
+        self.record_peer_contact(now, &report.host);
         if back.is_none() {
             self.orphans.clear_lists_from(&report.host, self.stamp.seq + 1);
             self.handover.stale = true;

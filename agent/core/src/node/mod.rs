@@ -263,6 +263,7 @@ impl Node {
             }
             Input::Renewed { until } => return self.lease.renewed(until),
             Input::Sent { at } => return self.lease.sent(at),
+            Input::IncompleteReport { host } => return self.record_peer_contact(now, &host),
             // The report that carried these fields follows as the next input.
             Input::ReportExtension { host, more } => {
                 self.agreement.stale |= self.protocol_version(&host) != more.protocol_version;
@@ -286,6 +287,7 @@ impl Node {
             | Input::Extras { .. }
             | Input::Grade { .. }
             | Input::SwitchFrame
+            | Input::IncompleteReport { .. }
             | Input::Reachability(_)
             | Input::InboundLoss(_) => {}
             Input::Frame => self.handle_frame(now),

@@ -85,7 +85,7 @@ impl Node {
     /// acknowledge. They are updated in place, and all other reports are forgotten.
     ///
     /// An acknowledgement is only compared with earlier ones from the same peer, and otherwise only its
-    /// [class](Self::class_of) matters. The new numbers preserve no more than that.
+    /// class (see `class_of`) matters. The new numbers preserve no more than that.
     pub fn renumber_own_reports(&mut self, in_transit: &mut [(&str, Vec<&mut u64>)]) {
         let acked = |peer: &str| self.membership.peers.get(peer).and_then(|peer| peer.acked_seq);
         let live = |(peer, numbers): &(&str, Vec<&mut u64>)| {

@@ -50,6 +50,8 @@ struct Failure {
     contact: Option<Time>,
     /// Whether this host's link is losing frames, so that a peer's silence means little.
     is_lossy: bool,
+    /// When a peer with a better grade was last heard, even if only part of its report arrived.
+    peer_contact: Option<Time>,
 }
 
 impl Node {
@@ -111,7 +113,7 @@ impl Node {
         self.set_grade(Grade { probes, ..self.connectivity.grade });
         let it = &mut self.connectivity;
         (it.is_improving, it.is_dual_stack) = (is_improving, is_dual_stack);
-        let new = Failure { since: now, contact: None, is_lossy: false };
+        let new = Failure { since: now, contact: None, is_lossy: false, peer_contact: None };
         it.failure = it.grade.has_failed().then(|| it.failure.unwrap_or(new));
         if probes.v4.max(probes.v6) == Some(true) {
             // The reply may be the only frame for a second.
@@ -129,10 +131,12 @@ impl Node {
     }
 
     /// Records that a peer has been heard. If it has a better grade and this host has already left the view, the link is lossy.
-    pub(super) fn record_peer_contact(&mut self, host: &str) {
-        if let Some(failure) = self.connectivity.failure.filter(|_| self.is_isolated()) {
-            let is_lossy = failure.is_lossy || self.connectivity.grade.is_worse_than(&self.grade_of(host));
-            self.connectivity.failure = Some(Failure { is_lossy, ..failure });
+    pub(super) fn record_peer_contact(&mut self, now: Time, host: &str) {
+        if let Some(failure) = self.connectivity.failure
+            && self.connectivity.grade.is_worse_than(&self.grade_of(host))
+        {
+            let is_lossy = failure.is_lossy || self.is_isolated();
+            self.connectivity.failure = Some(Failure { is_lossy, peer_contact: Some(now), ..failure });
         }
     }
 
@@ -196,13 +200,14 @@ impl Node {
     /// Returns whether this host must not start listening yet.
     pub(super) fn must_stay_out(&self, now: Time) -> bool {
         let serves_instead = |p: &Peer| {
-            p.report.state.is_serving()
+            (p.alive || now.since(p.heard) < self.expiry())
+                && p.report.state.is_serving()
                 && !self.grade_of(&p.report.host).is_worse_than(&self.connectivity.grade)
         };
         self.must_leave_view(now)
             || self.connectivity.must_settle
                 && !self.is_steady(now)
-                && self.membership.live_peers().any(serves_instead)
+                && self.configured_peers().any(serves_instead)
     }
 
     /// Returns whether a majority, or every peer that may be running, has acknowledged a report that is at most `limit` old.
@@ -245,8 +250,10 @@ impl Node {
     fn may_be_running(&self, now: Time, peer: &Peer) -> bool {
         let silence = now.since(peer.heard);
         let is_hidden_by = |failure: Failure| {
-            failure.since.since(peer.heard) <= DETECTION_TIME + self.timing.lease
-                && (failure.contact.is_none() || failure.is_lossy && silence < LOSSY_PEER_TIMEOUT)
+            let began_with_it = failure.since.since(peer.heard) <= DETECTION_TIME + self.timing.lease;
+            let is_recent = |at| failure.is_lossy && now.since(at) < LOSSY_PEER_TIMEOUT;
+            began_with_it && (failure.contact.is_none() || is_recent(peer.heard))
+                || failure.peer_contact.is_some_and(is_recent)
         };
         silence < self.expiry() || self.connectivity.failure.is_some_and(is_hidden_by)
     }

@@ -82,6 +82,8 @@ pub struct Received {
     pub message: Option<Message>,
     /// Messages to send immediately.
     pub unicasts: Vec<Unicast>,
+    /// The sender, if the message was new but earlier parts of its report have been lost.
+    pub incomplete_from: Option<String>,
 }
 
 /// Messages for one host.
@@ -448,7 +450,8 @@ impl Exchange {
         unicasts.truncate(self.unicasts_left);
         self.unicasts_left -= unicasts.len();
         let additions = report.as_ref().and_then(|_| self.peers.get_mut(header.host)?.take_new_additions());
-        Some(Received { additions, message: report.map(Message::Report), unicasts })
+        let incomplete_from = (is_news && report.is_none() && via != Via::AntiEntropy).then(|| host.into());
+        Some(Received { additions, message: report.map(Message::Report), unicasts, incomplete_from })
     }
 
     /// Records a message with a different protocol version, of which only the header can be decoded.

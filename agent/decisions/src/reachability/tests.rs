@@ -112,7 +112,8 @@ fn no_second_has_more_than_four_probes() {
     for round in 0..400 {
         host.run(150, if round % 2 == 0 { SILENT } else { HEALTHY }, |at, _| at % 70 > 20);
     }
-    assert!(host.sent.len() > 100 && host.sent.windows(5).all(|it| it[4].0 - it[0].0 > 1000));
+    assert!(host.sent.len() >= 60, "{} probes", host.sent.len());
+    assert!(host.sent.windows(5).all(|it| it[4].0 - it[0].0 > 1000));
 }
 
 #[test]

@@ -197,6 +197,7 @@ fn describe(input: &Input) -> String {
             format!("the router probes of {host}: {}", describe_probes(grade.probes))
         }
         Input::OutsideFrame { .. } => "a frame from a client or the router arrived".into(),
+        Input::IncompleteReport { host } => format!("a heartbeat from {host} arrived without its report"),
         Input::SwitchFrame => "the VIP interface received a control frame from the switch".into(),
         Input::Renewed { .. } => "the kernel applied the lease renewal".into(),
         Input::ProbeResults(_) => "new results from the ARP and NDP probes".into(),

@@ -41,7 +41,7 @@ fn renews_beside_slow_checks() -> Result<()> {
     lab.wait_until("one sentence about most of them", PATIENCE, || {
         let text = host.onemac(&["status"])?.stdout;
         ensure!(text.lines().count() < 24, "longer than a screen:\n{text}");
-        Ok(text.contains(" others are unhealthy on h1, h2: "))
+        Ok(text.contains(" others are unhealthy on h1"))
     })?;
     let least = smallest_lease(&lab, host)?;
     println!("the lease had at least {least} ms left");

@@ -90,7 +90,8 @@ fn verdict_names_the_hosts_and_the_cause() {
 
 #[test]
 fn verdict_claims_service_only_with_evidence() {
-    let unproven: [(fn(&mut Status), &str); 8] = [
+    type Change = fn(&mut Status);
+    let unproven: [(Change, &str); 8] = [
         (|s| set_checks(s, CheckState::Unchecked), "OK: clients are assigned to a and b (no health check)"),
         (|s| lose_b(s, "unknown"), "clients are assigned to a; b was never seen"),
         (|s| set_checks(s, CheckState::Failing), "CRITICAL: no healthy host is serving dns"),
