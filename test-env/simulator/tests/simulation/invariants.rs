@@ -32,7 +32,7 @@ fn invariants_hold_in_two_thousand_runs() {
     let is_rare = |kind: &str| ["RepliesLost", "Uplink"].contains(&kind);
     let is_frequent = |(kind, count): (&String, &u64)| *count > if is_rare(kind) { 15 } else { 30 };
     assert!(counts.faults.values().sum::<u64>() > 20_000 && summary.excused.times > 5, "{counts:?}");
-    assert!(counts.faults.len() == 35 && counts.faults.iter().all(is_frequent), "{counts:?}");
+    assert!(counts.faults.len() == 36 && counts.faults.iter().all(is_frequent), "{counts:?}");
     // There must also be enough runs in which a fault may affect only one host.
     assert!(counts.impact_checked > 350, "{counts:?}");
 }

@@ -47,7 +47,7 @@ fn after_host_failure(seed: u64, drained: usize, dies: usize) -> (World, Mask) {
     advance(&mut world, 3000);
     let lived = world.hosts[dies].kernel.alive;
     world.kill(dies);
-    advance(&mut world, 3000);
+    advance(&mut world, 3000 + config.reset_after().as_millis() as u64);
     (world, lived)
 }
 
