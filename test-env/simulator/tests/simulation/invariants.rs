@@ -38,7 +38,7 @@ fn invariants_hold_in_two_thousand_runs() {
     assert!(counts.faults.values().sum::<u64>() > 20_000 && summary.excused.times > 5, "{counts:?}");
     assert!(counts.faults.len() == 36 && counts.faults.iter().all(is_frequent), "{counts:?}");
     // There must also be enough runs in which a fault may affect only one host.
-    assert!(counts.impact_checked > 350, "{counts:?}");
+    assert!(counts.impact_checked > 280, "{counts:?}");
 }
 
 /// In two of these runs, a host outside the view has open connections: in run 10030 while a successor sends resets for
