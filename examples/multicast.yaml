@@ -1,5 +1,5 @@
 # With IGMP snooping, which most managed switches support, VIP traffic only reaches the switch ports of the cluster's hosts.
-# Some routers refuse ARP replies with a multicast MAC address. docs/switches.md lists the switch and router requirements.
+# Some routers refuse ARP replies with a multicast MAC address. docs/getting-started/switches.md lists the switch and router requirements.
 
 cluster: snooped
 secret_file: secret.key

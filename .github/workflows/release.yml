@@ -1,4 +1,4 @@
-# The steps of docs/releasing.md that are too slow for every commit.
+# The steps of docs/internals/releasing.md that are too slow for every commit.
 name: Release
 
 on:

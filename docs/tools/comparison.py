@@ -3,7 +3,7 @@
 
     test-env/bench/takeover --json > takeover.json
     test-env/bench/scale --json > scale.json
-    docs/tools/comparison.py takeover.json scale.json > docs/comparison.svg
+    docs/tools/comparison.py takeover.json scale.json > docs/reference/comparison.svg
 """
 
 import argparse

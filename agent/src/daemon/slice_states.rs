@@ -66,7 +66,7 @@ pub fn for_core(services: &BTreeMap<String, BTreeMap<u32, SliceState>>) -> Slice
 mod tests {
     const CORE: &str = include_str!("../../core/src/slice_states.rs");
     const RULES: &str = include_str!("../../../rules/src/desired/service.rs");
-    const PAGE: &str = include_str!("../../../docs/ruleset.md");
+    const PAGE: &str = include_str!("../../../docs/internals/ruleset.md");
 
     /// Returns the variant names of the `SliceState` enum in a source file.
     fn states(source: &str) -> Vec<String> {

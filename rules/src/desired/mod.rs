@@ -1,7 +1,7 @@
 //! Generates a host's rules from its desired state.
 //!
 //! This is the only module that knows why each rule exists. It is a pure function: the same [`DesiredState`] always yields
-//! the same [`Ruleset`], and nothing is read from the machine. docs/ruleset.md and docs/internals/ruleset-details.md
+//! the same [`Ruleset`], and nothing is read from the machine. docs/internals/ruleset.md and docs/internals/ruleset-details.md
 //! explain the result.
 
 mod addresses;

@@ -2,7 +2,7 @@
 // a plain packet for a shared address whose slice is another host's. All else passes, and the rules decide.
 //
 // So whatever is not understood here passes: VLAN tags, IPv4 options, IPv6 extension headers, ICMP, ARP. The order of the
-// looks is that of docs/ruleset.md, and `tests/same_as_rules.rs` holds both to each other.
+// looks is that of docs/internals/ruleset.md, and `tests/same_as_rules.rs` holds both to each other.
 //
 // No header of the kernel or of a library is needed: the few types and helpers stand here.
 

@@ -253,7 +253,7 @@ impl Config {
         }
     }
 
-    /// Returns the time after the last fault within which every slice must have an owner again. See `docs/protocol.md`.
+    /// Returns the time after the last fault within which every slice must have an owner again. See `docs/internals/protocol.md`.
     pub fn recovery_bound(&self) -> SimTime {
         on_slowest_clock(self.timing.expiry() * 4 + self.timing.heartbeat * 6)
     }

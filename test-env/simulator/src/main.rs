@@ -74,7 +74,7 @@ enum Policy {
     Majority,
 }
 
-/// Returns a parser for the rule names used in docs/protocol.md.
+/// Returns a parser for the rule names used in docs/internals/protocol.md.
 fn rules() -> impl TypedValueParser<Value = Mutation> {
     PossibleValuesParser::new(RULES.iter().map(|(name, _)| *name)).try_map(|name| Mutation::without(&name))
 }

@@ -182,7 +182,7 @@ fn slow(into: Delay, out: Delay, words: &[&str]) -> Result<()> {
         Ok(())
     };
     let mut log = queries_during_fault(&lab, trouble, repair)?;
-    // If h2's link reorders frames, h2 can answer a query that was delayed during a handover a second time. docs/safety.md
+    // If h2's link reorders frames, h2 can answer a query that was delayed during a handover a second time. docs/internals/safety.md
     // lists this limit. Duplicates among the other hosts still fail the test.
     if !into.jitter.is_zero() {
         log.discard_duplicates_from("h2");

@@ -1,6 +1,6 @@
 //! The state machine of one cluster host, with its inputs, decisions and actions.
 //!
-//! It follows these rules, in order of importance (docs/safety.md explains why they are safe):
+//! It follows these rules, in order of importance (docs/internals/safety.md explains why they are safe):
 //!
 //! 1. A new incarnation sends nothing until its kernel has stopped accepting new flows. It accepts nothing until it has
 //!    heard from its peers or has waited for one expiry period.

@@ -79,7 +79,7 @@ impl ProbeFault {
                 format!(
                     "if the network cannot flood (VMware, Hyper-V, OpenStack), use `link: relay`: {}; otherwise enable \
                      unknown-unicast flooding on the switch, or forward the group of `link: multicast` or `igmp` (see \
-                     docs/switches.md); {NEIGHBOUR_FIREWALL}; each host also needs its own address of the VIP's IP \
+                     docs/getting-started/switches.md); {NEIGHBOUR_FIREWALL}; each host also needs its own address of the VIP's IP \
                      version on the VIP interface",
                     relay::switch_to_relay_mode(config_file)
                 ),

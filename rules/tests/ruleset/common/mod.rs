@@ -330,7 +330,7 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
-        // This case has few slices because docs/ruleset.md uses it as an example.
+        // This case has few slices because docs/internals/ruleset.md uses it as an example.
         (
             "v4-v6",
             DesiredState {

@@ -1,4 +1,4 @@
-//! Feeds every input to every host state and checks that the transitions match docs/protocol.md.
+//! Feeds every input to every host state and checks that the transitions match docs/internals/protocol.md.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use onemac_sim::world::World;
 
 const LEASE: Duration = Duration::from_millis(800);
 
-/// Returns the name of the state in docs/protocol.md.
+/// Returns the name of the state in docs/internals/protocol.md.
 fn state(node: &Node) -> String {
     let all = serde_json::to_value(node).expect("a node can be written");
     let phase = &all["phase"];
@@ -115,8 +115,8 @@ fn state_transitions_match_protocol_documentation() {
     ];
     assert_eq!(changes, expected.map(|(before, name, after)| (before.into(), name, after.into())));
 
-    // docs/protocol.md lists the possible successors of each state. A new incarnation always begins in the first state.
-    let protocol = include_str!("../../../../docs/protocol.md");
+    // docs/internals/protocol.md lists the possible successors of each state. A new incarnation always begins in the first state.
+    let protocol = include_str!("../../../../docs/internals/protocol.md");
     for (before, input, after) in changes.iter().filter(|(_, _, after)| after != "starting") {
         let row = protocol.lines().find(|line| line.starts_with(&format!("| **{before}** |")));
         let next = row.and_then(|row| row.split('|').nth(3)).unwrap_or_default();

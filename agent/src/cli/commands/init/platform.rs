@@ -80,7 +80,7 @@ pub fn choose(requested: Option<Link>, platform: Option<&Platform>) -> (Link, St
         (Some(Link::Relay), _) | (Some(_), None) => "as requested.".into(),
         (Some(_), Some(Platform { name, .. })) => format!(
             "as requested. This machine runs on {name}, which by default does not deliver the VIP's traffic to every \
-             host. Change its settings as docs/switches.md describes, or use `--link relay`."
+             host. Change its settings as docs/getting-started/switches.md describes, or use `--link relay`."
         ),
         (None, Some(Platform { name, .. })) => format!(
             "because this machine runs on {name}, which by default does not deliver the VIP's traffic to every host. \
@@ -95,11 +95,11 @@ pub fn choose(requested: Option<Link>, platform: Option<&Platform>) -> (Link, St
     let limits = match platform.map(|platform| &platform.network) {
         Some(Network::Filtered) => {
             " Port security drops relayed packets, so either allow any source address on the hosts' ports, or give \
-             every service `mode: single` (see docs/switches.md)."
+             every service `mode: single` (see docs/getting-started/switches.md)."
         }
         Some(Network::Routed) => {
             " This cloud routes an address to one machine, so it supports only active/standby: every service needs \
-             `mode: single`, and a role hook must move the address (see docs/switches.md)."
+             `mode: single`, and a role hook must move the address (see docs/getting-started/switches.md)."
         }
         Some(Network::Switched) | None => "",
     };

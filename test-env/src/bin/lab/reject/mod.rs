@@ -3,7 +3,7 @@
 //! All contenders use the same interface and injector, and take turns over many rounds within a single run. Each
 //! reported ratio is the median of the per-round ratios, so a temporary slowdown of the machine affects both sides
 //! equally. Costs are in nanoseconds of CPU time on a single thread. Only rejected clients are timed. They are
-//! identified beforehand by an observer chain placed after each contender's rules. The results are in docs/figures.md.
+//! identified beforehand by an observer chain placed after each contender's rules. The results are in docs/reference/figures.md.
 
 mod bpf;
 mod contender;

@@ -12,7 +12,7 @@ use super::measure::{Measurement, RunParams};
 /// Maximum cost, as a multiple of the bare drop rule.
 const MAX_RATIO_TO_BARE: f64 = 1.35;
 /// Maximum cost, as a multiple of the `xt_cluster` recipe. The original goal was one third, but no nftables rule can
-/// achieve that, because a bare drop already costs 0.39 of the recipe (docs/figures.md). This limit protects the ratio
+/// achieve that, because a bare drop already costs 0.39 of the recipe (docs/reference/figures.md). This limit protects the ratio
 /// that was achieved.
 const MAX_RATIO_TO_XT_CLUSTER: f64 = 0.6;
 /// Maximum ratio between two costs that are expected to be equal.

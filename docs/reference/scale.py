@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""How many packets a cluster can take, from what one packet costs. Draws docs/scale.svg and prints the table of docs/scale.md.
+"""How many packets a cluster can take, from what one packet costs. Draws docs/reference/scale.svg and prints the table of docs/reference/scale.md.
 
-The costs are those that the benches measured (docs/figures.md); put in your own to see your own curve.
+The costs are those that the benches measured (docs/reference/figures.md); put in your own to see your own curve.
 """
 
 import argparse
