@@ -1,6 +1,6 @@
 //! Gives the agent real-time priority. The agent uses little CPU, but the kernel serves clients only while the lease is
-//! renewed on time. In a benchmark with sixteen agents and four busy loops (`test-env/bench/crowd`), agents at normal
-//! priority lost their leases and declared each other down. Neither happened at this priority.
+//! renewed on time. At normal priority, agents that compete with busy processes lose their leases and declare each
+//! other down. `test-env/bench/hostile --only hogs` checks that they do not.
 
 use nix::libc;
 use nix::sys::resource::{Resource, setrlimit};

@@ -1,4 +1,4 @@
-//! Measures the broken connections and the outage time when one of two directors fails, for both onemac and keepalived.
+//! Measures the broken connections when one of two directors fails, for both onemac and keepalived.
 //!
 //! Run it with `test-env/bench/failover`.
 
@@ -20,7 +20,7 @@ const SERVERS: u8 = 3;
 const FAILING_SERVER: u8 = SERVERS + 1;
 /// The ports of [`numbered`] and of [`EchoServer`].
 const PORTS: [(&str, u16); 2] = [("udp", 7007), ("tcp", 7008)];
-/// Each client sends a query every 10 ms, which is the resolution of the outage measurement.
+/// Queries that show when every client is served again.
 const QUERY_LOAD: numbered::Load = numbered::Load { v4: 50, v6: 0, interval: Duration::from_millis(10) };
 /// Multiplier for the query interval on an emulated machine, which is slower.
 const EMULATION_SLOWDOWN: u32 = 10;
@@ -47,14 +47,10 @@ enum Engine {
 /// The high-availability software that runs on the directors.
 #[derive(Clone, Copy)]
 enum Directors {
-    /// Both directors are active, with the given heartbeat, lease, scheduler and connection synchronisation.
-    Onemac { heartbeat: u32, lease: u32, scheduler: &'static str, sync: bool },
-    /// One director is active and sends VRRP advertisements at this interval, in milliseconds.
-    Keepalived(u32),
-}
-
-const fn onemac(heartbeat: u32, lease: u32, scheduler: &'static str, sync: bool) -> Directors {
-    Directors::Onemac { heartbeat, lease, scheduler, sync }
+    /// Both directors are active, with the given scheduler and connection synchronisation.
+    Onemac { scheduler: &'static str, sync: bool },
+    /// One director is active.
+    Keepalived,
 }
 
 impl Engine {
@@ -73,17 +69,13 @@ impl Engine {
     }
 
     fn directors(self) -> Vec<Directors> {
-        let onemac = match self {
-            Self::Nft => vec![onemac(100, 800, "mh", false), onemac(50, 250, "mh", false)],
+        let onemac = |scheduler, sync| Directors::Onemac { scheduler, sync };
+        match self {
+            Self::Nft => vec![onemac("mh", false), Directors::Keepalived],
             Self::Ipvs => {
-                vec![
-                    onemac(100, 800, "wlc", true),
-                    onemac(100, 800, "mh", false),
-                    onemac(100, 800, "sh", false),
-                ]
+                vec![onemac("wlc", true), onemac("mh", false), onemac("sh", false), Directors::Keepalived]
             }
-        };
-        onemac.into_iter().chain([1000, 100].map(Directors::Keepalived)).collect()
+        }
     }
 
     fn name(self) -> &'static str {
@@ -110,15 +102,9 @@ struct PowerCutResult {
     lost: usize,
     /// Number of connections to the failed real server.
     of_dead_server: usize,
-    /// Number of clients that got no reply for longer than [`OUTAGE_THRESHOLD`].
-    noticed: usize,
-    /// Longest gap between replies for any client that continuously sends new queries.
-    outage_ms: u128,
-    /// Longest gap between replies on any TCP connection, including the wait for a retransmission.
-    waited_ms: u128,
 }
 
-/// Cuts the power of one of two directors, and compares broken connections and outage time between onemac and keepalived.
+/// Cuts the power of one of two directors, and compares broken connections between onemac and keepalived.
 #[derive(Args)]
 pub struct Options {
     /// Power failures per setup.
@@ -134,7 +120,7 @@ pub struct Options {
     /// Run only the setups whose name contains this text, such as "direct" or "keepalived".
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
-    /// Smoke test: one power failure per setup, 60 connections, no targets checked.
+    /// Smoke test: one power failure per setup, 60 connections.
     #[arg(long)]
     quick: bool,
     /// Reweight, drain, add, remove and fail real servers just before the power failure (onemac only).
@@ -162,24 +148,21 @@ pub fn run(options: Options) -> Result<()> {
     if !options.json {
         say!(
             "Two directors, {} real servers, {} connections. One director loses power. Median of {} runs, worst \
-             in brackets\n{:<21}{:<36}{:>14}{:>16}{:>20}{:>22}",
+             in brackets\n{:<21}{:<36}{:>14}",
             options.configured_servers(),
             options.connections,
             options.runs,
             "",
             "",
-            "broken",
-            "clients hit",
-            "outage",
-            "connection stall"
+            "broken"
         );
     }
-    let mut missed = Vec::new();
+    let mut failures = Vec::new();
     for (way, called) in options.engine.forwarding_methods() {
         for directors in options.engine.directors() {
             let row = format!("{called}, {}", directors.name());
             let is_wanted = options.only.as_ref().is_none_or(|only| row.contains(only));
-            if !is_wanted || options.changes && matches!(directors, Directors::Keepalived(_)) {
+            if !is_wanted || options.changes && matches!(directors, Directors::Keepalived) {
                 continue;
             }
             let cut = |run: u16| {
@@ -202,50 +185,37 @@ pub fn run(options: Options) -> Result<()> {
                 && way != ForwardingMethod::Masqueraded
                 && matches!(directors, Directors::Onemac { .. })
             {
-                missed.push(format!("{called}, {}: {lost} connections lost", figures.directors));
+                failures.push(format!("{called}, {}: {lost} connections lost", figures.directors));
             }
         }
     }
-    if !missed.is_empty() && !options.quick {
-        bail!("{}", missed.join("; "));
-    }
+    ensure!(failures.is_empty(), "{}", failures.join("; "));
     Ok(())
 }
 
 impl Directors {
     fn name(self) -> String {
         match self {
-            Self::Onemac { scheduler, sync: true, .. } => format!("onemac, {scheduler} with sync"),
-            Self::Onemac { heartbeat, lease, scheduler, .. } => {
-                format!("onemac, {scheduler}, {heartbeat} ms, lease {lease} ms")
-            }
-            Self::Keepalived(adverts) => format!("keepalived, adverts every {adverts} ms"),
+            Self::Onemac { scheduler, sync: true } => format!("onemac, {scheduler} with sync"),
+            Self::Onemac { scheduler, sync: false } => format!("onemac, {scheduler}"),
+            Self::Keepalived => "keepalived".into(),
         }
     }
 }
 
 impl Measurements {
     fn row(&self) -> String {
-        let of = |figure: &dyn Fn(&PowerCutResult) -> u128| {
-            let mut all: Vec<u128> = self.cuts.iter().map(figure).collect();
+        let of = |figure: &dyn Fn(&PowerCutResult) -> usize| {
+            let mut all: Vec<usize> = self.cuts.iter().map(figure).collect();
             all.sort_unstable();
             (all[all.len() / 2], all[all.len() - 1])
         };
         let count = |(median, worst)| format!("{median} ({worst})");
-        let time = |(median, worst)| format!("{:.2} s ({:.2})", median as f64 / 1e3, worst as f64 / 1e3);
-        let of_dead_server = match of(&|cut| cut.of_dead_server as u128) {
+        let of_dead_server = match of(&|cut| cut.of_dead_server) {
             (_, 0) => String::new(),
             some => format!("; the failed server had {}", count(some)),
         };
-        format!(
-            "{:<21}{:<36}{:>14}{:>16}{:>20}{:>22}{of_dead_server}",
-            self.way,
-            self.directors,
-            count(of(&|cut| cut.lost as u128)),
-            count(of(&|cut| cut.noticed as u128)) + &format!(" of {}", QUERY_LOAD.v4),
-            time(of(&|cut| cut.outage_ms)),
-            time(of(&|cut| cut.waited_ms)),
-        )
+        format!("{:<21}{:<36}{:>14}{of_dead_server}", self.way, self.directors, count(of(&|cut| cut.lost)))
     }
 }
 
@@ -275,12 +245,12 @@ fn cut(options: &Options, method: ForwardingMethod, directors: Directors) -> Res
         answering.push((echo, Responder::start(server.netns(), number, &addresses)?));
     }
     let _running: Vec<Process> = match directors {
-        Directors::Keepalived(adverts) => {
+        Directors::Keepalived => {
             let forwarder = match engine {
                 Engine::Nft => Forwarder::Nftables,
                 Engine::Ipvs => Forwarder::Ipvs,
             };
-            let adverts = Duration::from_millis(adverts.into());
+            let adverts = Duration::from_secs(1);
             Keepalived { adverts, method, forwarder }.start(lab.hosts(), &servers, PORTS)?
         }
         Directors::Onemac { .. } => {
@@ -313,33 +283,24 @@ fn cut(options: &Options, method: ForwardingMethod, directors: Directors) -> Res
         // On a busy machine, a director may have released its slices in the meantime.
         lab.wait_settled()?;
     }
-    let _ = crowd.take_longest_gap();
 
     if options.changes {
         change(&lab, &servers)?;
     }
-    let cut = Instant::now();
     lab.host(1).power_off()?;
     // Wait before checking, because the clients may not have noticed the failure until the host counts as down.
     sleep(OUTAGE_THRESHOLD);
     served(Instant::now())?;
-    let healed = Instant::now();
     // A connection that has not recovered by the deadline is reported as stalled.
     let _ = poll_until(2 * RECOVERY_TIMEOUT, || {
         Ok(crowd.connections().iter().all(|one| one.ended.is_some() || one.current_wait < OUTAGE_THRESHOLD))
     });
     let (of_dead_server, others): (Vec<_>, Vec<_>) =
         crowd.connections().into_iter().partition(|one| one.host == Some(FAILING_SERVER));
-    let silences = asking.stop()?.outages(cut, healed, OUTAGE_THRESHOLD);
-    let mut noticed: Vec<_> = silences.iter().map(|(silence, _)| silence.client).collect();
-    noticed.sort_unstable();
-    noticed.dedup();
+    asking.stop()?;
     Ok(PowerCutResult {
         lost: others.iter().filter(|one| one.ended.is_some() || one.current_wait > RECOVERY_TIMEOUT).count(),
         of_dead_server: of_dead_server.len(),
-        noticed: noticed.len(),
-        outage_ms: silences.iter().map(|(silence, _)| silence.length.as_millis()).max().unwrap_or_default(),
-        waited_ms: crowd.take_longest_gap().as_millis(),
     })
 }
 
@@ -363,9 +324,7 @@ fn plan(engine: Engine, way: ForwardingMethod, directors: Directors, servers: u8
     let mut plan =
         Plan { gossip_network: way != ForwardingMethod::Direct || engine == Engine::Ipvs, ..Plan::hosts(2) };
     let mut by = "mh";
-    if let Directors::Onemac { heartbeat, lease, scheduler, sync } = directors {
-        (plan.config.heartbeat, plan.config.lease) =
-            (Some(format!("{heartbeat}ms")), Some(format!("{lease}ms")));
+    if let Directors::Onemac { scheduler, sync } = directors {
         if sync {
             plan.config.more = "sync: { interface: eth1, id: 7 }\n".to_owned();
         }

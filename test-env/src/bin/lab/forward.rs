@@ -7,7 +7,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Args;
 use onemac_test_env::forwarding::{Sink, TrafficKind, create_sinks, measure_rounds, time_requests};
 use onemac_test_env::frames::mac;
@@ -16,11 +16,12 @@ use onemac_testkit::frames::{ACK, ethernet_ip, tcp_packet, udp_packet};
 use onemac_testkit::{progress, say};
 
 use crate::floor;
+use crate::target::Target;
 
 const CLIENTS: u16 = 64;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Target for the cost of `direct` relative to `nat`.
-const GOAL: f64 = 0.7;
+const TARGET: f64 = 0.7;
 /// Service port for each forwarding method.
 const DIRECT: u16 = 5300;
 const NAT: u16 = 5301;
@@ -41,7 +42,7 @@ pub struct Options {
     /// New connections per round of requests.
     #[arg(long, value_name = "N", default_value_t = 200, default_value_if("quick", "true", "20"))]
     connections: usize,
-    /// Smoke test: no targets checked.
+    /// Smoke test: three short rounds.
     #[arg(long)]
     quick: bool,
 }
@@ -80,12 +81,12 @@ fn requests(options: &Options) -> Result<()> {
     let ends = ways.map(|(_, at, listener)| (at, listener));
     let all = time_requests(lab.clients(), &ends, options.rounds.into(), options.connections)?;
     say!("{:<28}{:>24}{:>24}", "ns, and relative speed", "per request", "per new connection");
-    let told = |ns: &[f64], straight: &[f64]| {
+    let cell = |ns: &[f64], straight: &[f64]| {
         let speed = median(straight.iter().zip(ns).map(|(straight, ns)| straight / ns).collect());
         format!("{:.0}  {speed:.3}", median(ns.to_vec()))
     };
     for ((name, ..), way) in ways.iter().zip(&all) {
-        say!("{name:<28}{:>24}{:>24}", told(&way.open, &all[0].open), told(&way.new, &all[0].new));
+        say!("{name:<28}{:>24}{:>24}", cell(&way.open, &all[0].open), cell(&way.new, &all[0].new));
     }
     Ok(())
 }
@@ -154,10 +155,11 @@ fn packets(options: &Options) -> Result<()> {
         kind("nat, UDP", &port, "nat", datagrams(NAT))?,
     ];
     measure_rounds(switch, &mut kinds, options.rounds.into(), options.frames)?;
-    print_results(&kinds, options.quick)
+    print_results(&kinds);
+    Ok(())
 }
 
-fn print_results(kinds: &[TrafficKind; 5], quick: bool) -> Result<()> {
+fn print_results(kinds: &[TrafficKind; 5]) {
     let [bare, rest @ ..] = kinds;
     say!("{:<28}{:>14}{:>20}", "", "ns per packet", "forwarding only");
     say!("{:<28}{:>14.0}", bare.name, median(bare.ns.clone()));
@@ -169,21 +171,12 @@ fn print_results(kinds: &[TrafficKind; 5], quick: bool) -> Result<()> {
             median(kind.forwarding_cost(bare))
         );
     }
-    let mut missed = false;
     for (what, direct, nat) in [("TCP", &rest[0], &rest[1]), ("UDP", &rest[2], &rest[3])] {
         let ratio =
             |direct: Vec<f64>, nat: Vec<f64>| median(direct.iter().zip(nat).map(|(d, n)| d / n).collect());
         let net = ratio(direct.forwarding_cost(bare), nat.forwarding_cost(bare));
-        let whole = ratio(direct.ns.clone(), nat.ns.clone());
-        say!(
-            "{what}: direct costs {net:.2} times as much as nat (target {GOAL}), or {whole:.2} including the sender"
-        );
-        missed |= net > GOAL;
+        say!("{}", Target::new(format!("{what}, cost of direct relative to nat"), net, TARGET));
     }
-    if missed && !quick {
-        bail!("the target was missed");
-    }
-    Ok(())
 }
 
 /// Returns a plan with one director and one service per method. `nat` holds the config keys of the NAT service, and

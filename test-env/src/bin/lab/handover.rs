@@ -6,13 +6,15 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use onemac_test_env::faults::FAULTS;
 use onemac_test_env::numbered::{Clients, Load, Outage};
 use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
+
+use crate::target::Target;
 
 /// Number of hosts in the cluster.
 const HOSTS: u8 = 4;
@@ -21,8 +23,8 @@ const LOAD: Load = Load { v4: 32, v6: 32, interval: Duration::from_millis(5) };
 /// Quiet period before and after each handover.
 const QUIET_PERIOD: Duration = Duration::from_millis(400);
 /// Targets for the longest outage of any client: the median and the worst case over all handovers.
-const GOAL_MEDIAN_MS: f64 = 20.0;
-const GOAL_WORST_MS: f64 = 60.0;
+const TARGET_MEDIAN_MS: f64 = 20.0;
+const TARGET_WORST_MS: f64 = 60.0;
 
 #[derive(Serialize)]
 struct Measurements {
@@ -45,7 +47,7 @@ pub struct Options {
     /// Number of times that a host leaves and joins.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
-    /// Smoke test: one run, no targets checked.
+    /// Smoke test: one run.
     #[arg(long)]
     quick: bool,
     /// Print the results as JSON.
@@ -70,28 +72,20 @@ pub fn run(options: Options) -> Result<()> {
     }
     let runs = if quick { 1 } else { runs.into() };
     let figures = measure(runs, verbose)?;
-    let mut missed = false;
     for figures in &figures {
-        missed |= figures.median_ms > GOAL_MEDIAN_MS || figures.worst_ms > GOAL_WORST_MS;
-        missed |= figures.answered_twice > 0;
+        let Measurements { moved, median_ms, worst_ms, calm_ms, lost, answered_twice, .. } = *figures;
         if json {
             say!("{}", serde_json::to_string(figures)?);
         } else {
             say!(
-                "{:<5}  longest outage: median of {runs} runs {:5.1} ms (target {GOAL_MEDIAN_MS}), worst {:5.1} ms \
-                 (target {GOAL_WORST_MS}), baseline {:.1} ms; {} queries lost, {} duplicate replies",
-                figures.moved,
-                figures.median_ms,
-                figures.worst_ms,
-                figures.calm_ms,
-                figures.lost,
-                figures.answered_twice
+                "{moved}, {runs} runs: {lost} queries lost, {answered_twice} duplicate replies; longest gap without a \
+                 handover {calm_ms:.1} ms"
             );
+            say!("{}", Target::new(format!("{moved}, median outage in ms"), median_ms, TARGET_MEDIAN_MS));
+            say!("{}", Target::new(format!("{moved}, worst outage in ms"), worst_ms, TARGET_WORST_MS));
         }
     }
-    if missed && runs > 1 {
-        bail!("a target was missed");
-    }
+    ensure!(figures.iter().all(|figures| figures.answered_twice == 0), "queries were answered twice");
     Ok(())
 }
 
@@ -170,7 +164,7 @@ impl HandoverStats {
                 let at = results.unix_time(silence.from).as_secs_f64() % 60.0;
                 say!("  {} {:?} from {at:.6} s until h{}", silence.client, silence.length, host.unwrap_or(0));
             }
-            for host in lab.hosts().iter().filter(|_| ms(silence.length) > GOAL_MEDIAN_MS) {
+            for host in lab.hosts().iter().filter(|_| ms(silence.length) > TARGET_MEDIAN_MS) {
                 say!("{}:\n{}", host.name(), host.agent_log(12));
             }
         }

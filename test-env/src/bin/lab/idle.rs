@@ -1,4 +1,5 @@
-//! Measures the CPU time and the wake-ups of an idle agent next to those of an idle keepalived.
+//! Measures the CPU time and the wake-ups of an idle agent next to those of an idle keepalived, and the traffic and
+//! the startup time of a larger cluster.
 //!
 //! Run it with `test-env/bench/idle`.
 
@@ -14,15 +15,19 @@ use onemac_testkit::{progress, say};
 
 /// Time for the checks that an agent runs once after it has started.
 const WARM_UP: Duration = Duration::from_secs(17);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Measures an idle onemac pair and idle keepalived pairs side by side, and then an idle cluster of 16 hosts.
+/// Measures an idle onemac pair and idle keepalived pairs side by side, and then a larger cluster.
 #[derive(Args)]
 pub struct Options {
     /// Duration of each measurement.
     #[arg(long, value_name = "N", default_value_t = 30, default_value_if("quick", "true", "1"))]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Smoke test: one second, and no cluster of 16 hosts.
+    /// Number of hosts in the larger cluster.
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u8).range(2..))]
+    hosts: u8,
+    /// Smoke test: one second, and only the pairs.
     #[arg(long)]
     quick: bool,
 }
@@ -41,15 +46,40 @@ pub fn run(options: Options) -> Result<()> {
     say!("{:<44}{:>12}{:>12}{:>12}", "per host", "% of a CPU", "relative", "wake-ups/s");
     let reference = pairs(&options)?;
     if !options.quick {
-        let lab = cluster(16)?;
-        measure(&options, &[agents("onemac, 16 hosts", &lab, None)?], Some(reference))?;
+        larger_cluster(&options, reference)?;
     }
     Ok(())
 }
 
+fn larger_cluster(options: &Options, reference: f64) -> Result<()> {
+    let (lab, startup) = cluster(options.hosts)?;
+    measure(options, &[agents("onemac, larger cluster", &lab, None)?], Some(reference))?;
+    let (before, began) = (traffic(lab.host(1))?, Instant::now());
+    progress::sleep_with_progress("measuring the traffic", Duration::from_secs(options.seconds));
+    let (after, span) = (traffic(lab.host(1))?, began.elapsed().as_secs_f64());
+    let [sent, received] = [0, 1].map(|n| (after[n] - before[n]) / span / 1024.0);
+    say!(
+        "{} agents agreed {:.1} s after starting together. One of them sends {sent:.1} KiB/s and receives \
+         {received:.1} KiB/s.",
+        options.hosts,
+        startup.as_secs_f64()
+    );
+    Ok(())
+}
+
+/// Returns the bytes that a host has sent and received.
+fn traffic(host: &Host) -> Result<[f64; 2]> {
+    let read = |counter: &str| -> Result<f64> {
+        let file = format!("/sys/class/net/eth0/statistics/{counter}");
+        Ok(host.netns().run("cat", &[&file])?.trim().parse()?)
+    };
+    Ok([read("tx_bytes")?, read("rx_bytes")?])
+}
+
 /// Measures the pairs, and returns the CPU usage of plain keepalived.
 fn pairs(options: &Options) -> Result<f64> {
-    let (one_way, two_way, ours) = (Lab::build(&Plan::hosts(2))?, Lab::build(&Plan::hosts(2))?, cluster(2)?);
+    let (one_way, two_way, ours) =
+        (Lab::build(&Plan::hosts(2))?, Lab::build(&Plan::hosts(2))?, cluster(2)?.0);
     let one_active = Vrrp::every(100).start(one_way.hosts())?;
     let both_active = Vrrp { both_active: true, ..Vrrp::every(100) }.start(two_way.hosts())?;
     let keepalived = |name, started: &[Process]| Group {
@@ -68,13 +98,15 @@ fn pairs(options: &Options) -> Result<f64> {
     measure(options, &groups, None)
 }
 
-fn cluster(hosts: u8) -> Result<Lab> {
+/// Starts a cluster, and also returns how long its agents took to agree.
+fn cluster(hosts: u8) -> Result<(Lab, Duration)> {
     let mut plan = Plan::hosts(hosts);
     plan.config.vips.truncate(1);
     let lab = Lab::build(&plan)?;
+    let began = Instant::now();
     lab.start_agents()?;
-    lab.wait_settled()?;
-    Ok(lab)
+    lab.settles_within(CONVERGENCE_TIMEOUT)?;
+    Ok((lab, began.elapsed()))
 }
 
 fn agents(name: &'static str, lab: &Lab, thread: Option<&'static str>) -> Result<Group> {

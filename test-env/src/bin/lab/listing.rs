@@ -13,7 +13,9 @@ use onemac_test_env::{Host, Lab, Plan, generation, median};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
-/// Maximum allowed ratio of the listing time with an agent to the time without one.
+use crate::target::Target;
+
+/// Target for the ratio of the listing time with an agent to the time without one.
 const MAX_RATIO: f64 = 1.2;
 /// Timeout for one listing.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -40,7 +42,7 @@ pub struct Options {
     /// Number of listings on each host.
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
-    /// Smoke test: 20,000 elements, three listings, no targets checked.
+    /// Smoke test: 20,000 elements, three listings.
     #[arg(long)]
     quick: bool,
     /// Print the results as JSON.
@@ -57,18 +59,20 @@ pub fn run(options: Options) -> Result<()> {
         say!("{}", serde_json::to_string(&figures)?);
     } else {
         say!(
-            "`nft list ruleset` with a set of {} elements: {:.0} ms without an agent, {:.0} ms with one: {:.2} \
-             times (target: at most {MAX_RATIO}); medians of {}, {} transactions meanwhile, {} timed out after a minute",
+            "`nft list ruleset` with a set of {} elements: {:.0} ms without an agent, {:.0} ms with one; \
+             medians of {}, {} transactions meanwhile",
             figures.elements,
             figures.without_ms,
             figures.with_ms,
-            figures.ratio,
             figures.runs,
             figures.transactions,
-            figures.given_up
+        );
+        say!(
+            "{}",
+            Target::new("listing time, relative to a host without an agent", figures.ratio, MAX_RATIO)
         );
     }
-    ensure!(quick || (figures.ratio <= MAX_RATIO && figures.given_up == 0), "the target was missed");
+    ensure!(figures.given_up == 0, "{} listings did not finish within {LIMIT:?}", figures.given_up);
     Ok(())
 }
 

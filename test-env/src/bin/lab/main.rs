@@ -1,10 +1,10 @@
 //! The demo and the benchmarks, as subcommands of one binary.
 //!
 //! The scripts `test-env/demo`, `test-env/upgrade` and `test-env/bench/*` install what a subcommand needs, build it and run it.
+//! A benchmark fails only on wrong behaviour, and prints whether it has met its speed targets.
 
 mod applications;
 mod connections;
-mod crowd;
 mod demo;
 mod failover;
 mod flood;
@@ -12,14 +12,12 @@ mod floor;
 mod forward;
 mod guest_pause;
 mod handover;
-mod healing;
 mod health;
 mod hostile;
 mod idle;
 mod listing;
 mod pair;
 mod pause;
-mod power_cut;
 mod queries;
 mod reject;
 mod relay;
@@ -29,6 +27,7 @@ mod size;
 mod slices;
 mod soak;
 mod takeover;
+mod target;
 mod upgrade;
 
 use std::process::ExitCode;
@@ -42,14 +41,12 @@ use clap::Parser;
 enum Command {
     Applications(applications::Options),
     Connections(connections::Options),
-    Crowd(crowd::Options),
     Demo(demo::Options),
     Failover(failover::Options),
     Flood(flood::Options),
     Forward(forward::Options),
     GuestPause(guest_pause::Options),
     Handover(handover::Options),
-    Healing(healing::Options),
     Health(health::Options),
     Hostile(hostile::Options),
     Idle(idle::Options),
@@ -80,14 +77,12 @@ fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Applications(options) => applications::run(options).map(success),
         Command::Connections(options) => connections::run(options),
-        Command::Crowd(options) => crowd::run(options).map(success),
         Command::Demo(options) => Ok(demo::run(options)),
         Command::Failover(options) => failover::run(options).map(success),
         Command::Flood(options) => flood::run(options).map(success),
         Command::Forward(options) => forward::run(options).map(success),
         Command::GuestPause(options) => guest_pause::run(options),
         Command::Handover(options) => handover::run(options).map(success),
-        Command::Healing(options) => healing::run(options).map(success),
         Command::Health(options) => health::run(options).map(success),
         Command::Hostile(options) => hostile::run(options),
         Command::Idle(options) => idle::run(options).map(success),
@@ -95,7 +90,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Pair(options) => pair::run(options).map(success),
         Command::Pause(options) => pause::run(options),
         Command::Queries(options) => queries::run(options).map(success),
-        Command::Reject(options) => reject::run(options),
+        Command::Reject(options) => reject::run(options).map(success),
         Command::Relay(options) => relay::run(options).map(success),
         Command::Reload(options) => reload::run(options).map(success),
         Command::Scale(options) => scale::run(options).map(success),

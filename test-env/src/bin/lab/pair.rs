@@ -5,7 +5,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use onemac_test_env::Vrrp;
 use onemac_test_env::pair::Scenario;
@@ -15,7 +15,7 @@ use onemac_testkit::{progress, say};
 /// Interval between a client's queries, which is also the resolution of the outage measurement.
 const QUERY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Compares the outages of onemac and keepalived in fault scenarios with two hosts.
+/// Compares the outages of onemac and keepalived in fault scenarios with two hosts. Fails if onemac answers a query twice.
 #[derive(Args)]
 pub struct Options {
     /// How long clients are observed after each fault.
@@ -24,27 +24,36 @@ pub struct Options {
     /// How many seconds the pair runs before the clients start. The fault follows one second later.
     #[arg(long, value_name = "N", default_value_t = 6)]
     warm_up: u64,
+    /// Run only the faults whose description contains this text.
+    #[arg(long, value_name = "TEXT")]
+    only: Option<String>,
 }
 
 pub fn run(options: Options) -> Result<()> {
     let options = &options;
     let shown = progress::show();
-    let mut rows = Vec::new();
-    for (scenario, description) in Scenario::ALL {
+    let only = options.only.as_deref().unwrap_or_default();
+    let (mut rows, mut duplicates) = (Vec::new(), 0);
+    for (scenario, description) in Scenario::ALL.into_iter().filter(|(_, text)| text.contains(only)) {
         let [onemac, keepalived] = std::thread::scope(|scope| {
             let runs =
                 [false, true].map(|keepalived| scope.spawn(move || outage(scenario, keepalived, options)));
             runs.map(|run| run.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         });
-        rows.push(format!("| {description} | {} | {} |", onemac?, keepalived?));
+        let (onemac, keepalived) = (onemac?, keepalived?);
+        rows.push(format!("| {description} | {} | {} |", onemac.0, keepalived.0));
+        duplicates += onemac.1;
     }
     drop(shown);
+    ensure!(!rows.is_empty(), "no fault's description contains \"{only}\"");
     say!("| Fault | onemac | keepalived |\n|---|---|---|\n{}", rows.join("\n"));
+    ensure!(duplicates == 0, "onemac answered {duplicates} queries twice");
     Ok(())
 }
 
-/// Returns the longest time for which any client got no reply, counted from the moment when it could have been served.
-fn outage(scenario: Scenario, use_keepalived: bool, options: &Options) -> Result<String> {
+/// Returns the longest time for which any client got no reply, counted from the moment when it could have been served,
+/// and the number of duplicate replies.
+fn outage(scenario: Scenario, use_keepalived: bool, options: &Options) -> Result<(String, usize)> {
     let observed = Duration::from_secs(options.seconds);
     let lab = Lab::build(&Plan::hosts(2))?;
     scenario.prepare(&lab)?;
@@ -69,7 +78,7 @@ fn outage(scenario: Scenario, use_keepalived: bool, options: &Options) -> Result
         false => format!("not recovered after {} s", observed.as_secs()),
     };
     Ok(match log.duplicates().len() {
-        0 => outage,
-        duplicates => format!("{outage}, {duplicates} duplicate replies"),
+        0 => (outage, 0),
+        duplicates => (format!("{outage}, {duplicates} duplicate replies"), duplicates),
     })
 }

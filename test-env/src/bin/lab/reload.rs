@@ -13,23 +13,26 @@ use onemac_test_env::numbered::{Clients, Load};
 use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
 
+use crate::target::Target;
+
 const LOAD: Load = Load { v4: 50, v6: 50, interval: Duration::from_millis(100) };
 const TIMEOUT: Duration = Duration::from_secs(60);
-const TARGET: Duration = Duration::from_secs(1);
+/// Target for the duration of `onemac apply`.
+const TARGET_MS: f64 = 1000.0;
 /// Numbers of services after the change, and of slices. The last two are the largest without a warning from `check`.
 const SIZES: [(u16, u32); 4] = [(4, 1024), (32, 1024), (64, 1024), (16, 4096)];
 
 /// Adds a service to pairs of several sizes while clients use another service.
 #[derive(Args)]
 pub struct Options {
-    /// Smoke test: only the smallest size, and no target checked.
+    /// Smoke test: only the smallest size.
     #[arg(long)]
     quick: bool,
 }
 
 pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
-    let mut missed = false;
+    let mut lost = 0;
     for &(services, slices) in if options.quick { &SIZES[..1] } else { &SIZES } {
         let mut plan = Plan::hosts(2);
         (plan.config.slices, plan.config.more) = (slices, services_section(services - 1));
@@ -56,15 +59,12 @@ pub fn run(options: Options) -> Result<()> {
 
         let results = clients.stop()?;
         results.ensure_no_duplicates("while a service was added")?;
-        say!(
-            "service {services} with {slices} slices: added in {} ms; an unchanged service lost {} of {} queries",
-            took.as_millis(),
-            results.lost(),
-            results.sent()
-        );
-        missed |= took > TARGET || results.lost() > 0;
+        let size = format!("{services} services with {slices} slices");
+        say!("{size}: an unchanged service lost {} of {} queries", results.lost(), results.sent());
+        say!("{}", Target::new(format!("{size}, apply in ms"), took.as_millis() as f64, TARGET_MS));
+        lost += results.lost();
     }
-    ensure!(!missed || options.quick, "the target is under {TARGET:?} with no query lost, and it was missed");
+    ensure!(lost == 0, "an unchanged service lost {lost} queries");
     Ok(())
 }
 

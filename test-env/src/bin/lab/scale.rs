@@ -9,17 +9,19 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::Args;
 use onemac_test_env::dns::Dnsperf;
 use onemac_test_env::{Cgroup, Host, Lab, Plan, Vrrp, median};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
+use crate::target::Target;
+
 /// The offered load, relative to what the hosts could answer if they scaled perfectly.
 const OVERLOAD: f64 = 1.4;
-/// The fraction of linear scaling that four hosts must reach.
-const TARGET: f64 = 0.9;
+/// Target for how far four hosts may fall short of linear scaling, in percent.
+const MAX_SHORTFALL: f64 = 10.0;
 
 /// Measures the total DNS query rate of 1, 2, 4 and 8 hosts with flooding, in relay mode and with keepalived.
 #[derive(Args)]
@@ -35,7 +37,7 @@ pub struct Options {
     #[arg(long, value_name = "N", default_value_t = 3, default_value_if("quick", "true", "1"))]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
-    /// Smoke test: up to two hosts, and no target checked.
+    /// Smoke test: up to two hosts.
     #[arg(long)]
     quick: bool,
     /// Print the results as JSON.
@@ -64,7 +66,6 @@ pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
     // A closed loop finds one server's capacity. It would not suit a cluster, whose busiest host would set the pace.
     let capacity = measure(&options, Setup::Keepalived, 1, None)?;
-    let mut missed = false;
     for (setup, name) in [
         (Setup::Flooding, "onemac, flooding"),
         (Setup::Relay, "onemac, relay"),
@@ -80,7 +81,6 @@ pub fn run(options: Options) -> Result<()> {
             let active = if setup == Setup::Keepalived { 1 } else { hosts };
             let rate = measure(&options, setup, hosts, Some(capacity * OVERLOAD * f64::from(active)))?;
             let speedup = rate / *one_host.get_or_insert(rate);
-            missed |= active == 4 && speedup < 4.0 * TARGET;
             match options.json {
                 true => {
                     say!(
@@ -95,9 +95,15 @@ pub fn run(options: Options) -> Result<()> {
                 }
                 false => say!("{name:<18}{hosts:>3} hosts{rate:>9.0} queries/s{speedup:>7.2} times one host"),
             }
+            if active == 4 && !options.json {
+                let shortfall = (100.0 * (1.0 - speedup / 4.0)).max(0.0).round();
+                say!(
+                    "{}",
+                    Target::new(format!("{name}, percent below linear scaling"), shortfall, MAX_SHORTFALL)
+                );
+            }
         }
     }
-    ensure!(!missed || options.quick, "four hosts reached less than {TARGET} of linear scaling");
     Ok(())
 }
 

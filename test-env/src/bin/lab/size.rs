@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use onemac_test_env::numbered::{Clients, Load};
 use onemac_test_env::watch::{ProblemCounts, logged_since};
@@ -79,11 +79,11 @@ pub fn run(options: Options) -> Result<()> {
         _ if quick => &SIZES[..1],
         _ => &SIZES,
     };
-    let mut missed = false;
+    let mut failed = false;
     for (number, size) in (1..).zip(sizes) {
         progress::set_stage("size", number, sizes.len());
         let figures = measure(*size)?;
-        missed |= figures.leases_lost > 0 || figures.answered_twice > 0;
+        failed |= figures.leases_lost > 0 || figures.answered_twice > 0;
         let Measurements { start_ms, join_ms, reload_ms, death_ms, leases_lost, answered_twice, .. } =
             figures;
         let Size { services, slices, servers } = size;
@@ -96,9 +96,7 @@ pub fn run(options: Options) -> Result<()> {
             ),
         }
     }
-    if missed {
-        bail!("a target was missed");
-    }
+    ensure!(!failed, "a host lost its lease, or queries were answered twice");
     Ok(())
 }
 

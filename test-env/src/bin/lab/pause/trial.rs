@@ -118,7 +118,7 @@ pub fn run(setup: Setup, pause: Duration, queue: Queue, print_logs: bool) -> Res
         peer_lost_lease: peer_incarnation()? != incarnation,
     };
     let is_wrong = broken[1] + outcome.duplicates > 0 || (broken[0] > 0 && pause <= TOLERATED_PAUSE);
-    if keepalived.is_empty() && (print_logs || is_wrong) {
+    if keepalived.is_empty() && (print_logs || is_wrong || outcome.peer_lost_lease) {
         let [h1, h2] = [1, 2].map(|host| lab.host(host).agent_log(40));
         eprintln!("{setup}, {pause:?}: {}\n{attempts}\nLog of h1:\n{h1}\nLog of h2:\n{h2}\n", pool.report());
     }

@@ -3,7 +3,7 @@
 //! All contenders use the same interface and injector, and take turns over many rounds within a single run. Each
 //! reported ratio is the median of the per-round ratios, so a temporary slowdown of the machine affects both sides
 //! equally. Costs are in nanoseconds of CPU time on a single thread. Only rejected clients are timed. They are
-//! identified beforehand by an observer chain placed after each contender's rules. The results are in docs/reference/figures.md.
+//! identified beforehand by an observer chain placed after each contender's rules.
 
 mod bpf;
 mod contender;
@@ -17,7 +17,6 @@ mod tap;
 mod xdp;
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
 use clap::Args;
@@ -28,13 +27,13 @@ use self::frame::Transport;
 use self::lab::Lab;
 use self::measure::RunParams;
 
-/// Measures the nanoseconds per rejected packet and checks them against the targets.
+/// Measures the nanoseconds per rejected packet and compares them with the targets.
 #[derive(Args)]
 pub struct Options {
     /// Print the results as JSON instead of a table.
     #[arg(long)]
     json: bool,
-    /// Run a smoke test with few frames and without checking the targets.
+    /// Run a smoke test with few frames.
     #[arg(long)]
     quick: bool,
     /// Rounds per ruleset.
@@ -58,7 +57,7 @@ pub struct Options {
     /// Measure the emulation of xt_cluster, as on a kernel that lacks it.
     #[arg(long)]
     emulate_xt_cluster: bool,
-    /// Measure the cost of connection tracking for accepted packets. No targets are checked.
+    /// Measure the cost of connection tracking for accepted packets.
     #[arg(long)]
     accepted: bool,
     /// Compare onemac's XDP program with one that drops every frame.
@@ -70,7 +69,7 @@ pub struct Options {
     tries: Vec<PathBuf>,
 }
 
-pub fn run(args: Options) -> Result<ExitCode> {
+pub fn run(args: Options) -> Result<()> {
     ensure!((1..=256).contains(&args.batch), "--batch {}: must be 1 to 256", args.batch);
     ensure!(args.rounds > 0 && args.frames > 0, "--rounds and --frames must be at least 1");
     let _line = progress::show();
@@ -85,7 +84,7 @@ pub fn run(args: Options) -> Result<ExitCode> {
             "reject: this kernel refuses live frames in BPF_PROG_RUN, so the frames are written to a tap device"
         );
     }
-    let (figures, promises) = if args.xdp {
+    let (figures, targets) = if args.xdp {
         xdp::measure(&lab, effort)?
     } else if args.accepted {
         (measure::accepted(&lab, &contender::accepting_contenders(&args.tries)?, effort)?, Vec::new())
@@ -99,15 +98,14 @@ pub fn run(args: Options) -> Result<ExitCode> {
             contenders.push(Contender::from_file(file)?);
         }
         let figures = measure::all(&lab, &contenders, effort)?;
-        let promises = report::evaluate_targets(&figures)?;
-        (figures, promises)
+        let targets = report::evaluate_targets(&figures)?;
+        (figures, targets)
     };
-    let enforced = !args.quick && !promises.is_empty();
-    let outcome = report::Outcome { figures, promises, effort, enforced };
+    let outcome = report::Outcome { figures, targets, effort };
     if args.json {
         say!("{}", outcome.json()?);
     } else {
         say!("{}", outcome.table().trim_end());
     }
-    Ok(if outcome.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! Checks the results against the performance targets and formats them as a table or as JSON.
+//! Compares the results with the performance targets and formats them as a table or as JSON.
 
 use anyhow::{Context, Result};
 use serde_json::json;
@@ -8,34 +8,16 @@ use super::contender::{
     ONEMAC_MANY_VIPS, TWO_SERVICES, TWO_SERVICES_CATCH_ALL, XT_CLUSTER, XT_CLUSTER_EMULATED,
 };
 use super::measure::{Measurement, RunParams};
+use crate::target::Target;
 
 /// Maximum cost, as a multiple of the bare drop rule.
 const MAX_RATIO_TO_BARE: f64 = 1.35;
-/// Maximum cost, as a multiple of the `xt_cluster` recipe. The original goal was one third, but no nftables rule can
-/// achieve that, because a bare drop already costs 0.39 of the recipe (docs/reference/figures.md). This limit protects the ratio
-/// that was achieved.
+/// Maximum cost, as a multiple of the `xt_cluster` recipe.
 const MAX_RATIO_TO_XT_CLUSTER: f64 = 0.6;
 /// Maximum ratio between two costs that are expected to be equal.
 const MAX_VARIATION_RATIO: f64 = 1.05;
 /// Maximum cost with any number of services, as a multiple of the cost with one service.
 const MAX_RATIO_TO_ONE_SERVICE: f64 = 1.1;
-
-/// A performance target and its measured ratio.
-#[derive(Debug)]
-pub struct Target {
-    /// Description of the target.
-    pub description: String,
-    /// Highest ratio allowed.
-    pub at_most: f64,
-    /// Measured ratio.
-    pub measured: f64,
-}
-
-impl Target {
-    fn passed(&self) -> bool {
-        self.measured <= self.at_most
-    }
-}
 
 /// Results of a run.
 #[derive(Debug)]
@@ -43,11 +25,9 @@ pub struct Outcome {
     /// One result per contender.
     pub figures: Vec<Measurement>,
     /// The performance targets with their measured ratios.
-    pub promises: Vec<Target>,
+    pub targets: Vec<Target>,
     /// Parameters of the measurement.
     pub effort: RunParams,
-    /// Whether the targets are enforced. False for a quick run.
-    pub enforced: bool,
 }
 
 /// Evaluates the project's performance targets against the given results.
@@ -56,26 +36,22 @@ pub struct Outcome {
 /// Returns an error if a contender that a target refers to was not measured.
 pub fn evaluate_targets(figures: &[Measurement]) -> Result<Vec<Target>> {
     let cluster = if find(figures, XT_CLUSTER).is_ok() { XT_CLUSTER } else { XT_CLUSTER_EMULATED };
-    let mut promises = Vec::new();
+    let mut targets = Vec::new();
     for (of, at_most) in [(BARE, MAX_RATIO_TO_BARE), (cluster, MAX_RATIO_TO_XT_CLUSTER)] {
         let measured = ratio(find(figures, ONEMAC)?, find(figures, of)?);
-        promises.push(Target { description: format!("{ONEMAC} / {of}"), at_most, measured });
+        targets.push(Target::new(format!("{ONEMAC} / {of}"), measured, at_most));
     }
     for (one, other) in [(ONEMAC_MANY_SLICES, ONEMAC_FEW_SLICES), (ONEMAC_MANY_VIPS, ONEMAC)] {
         let forth = ratio(find(figures, one)?, find(figures, other)?);
         let measured = forth.max(1.0 / forth);
         let description = format!("{one} and {other}, slower / faster");
-        promises.push(Target { description, at_most: MAX_VARIATION_RATIO, measured });
+        targets.push(Target::new(description, measured, MAX_VARIATION_RATIO));
     }
     for many in [TWO_SERVICES, TWO_SERVICES_CATCH_ALL, MANY_SERVICES, MANY_SERVICES_CATCH_ALL] {
         let measured = ratio(find(figures, many)?, find(figures, ONE_SERVICE)?);
-        promises.push(Target {
-            description: format!("{many} / 1"),
-            at_most: MAX_RATIO_TO_ONE_SERVICE,
-            measured,
-        });
+        targets.push(Target::new(format!("{many} / 1"), measured, MAX_RATIO_TO_ONE_SERVICE));
     }
-    Ok(promises)
+    Ok(targets)
 }
 
 fn find<'a>(figures: &'a [Measurement], name: &str) -> Result<&'a Measurement> {
@@ -97,11 +73,6 @@ fn quantile(values: &[f64], share: f64) -> f64 {
 }
 
 impl Outcome {
-    /// Returns whether every target was met or the targets were not checked.
-    pub fn passed(&self) -> bool {
-        !self.enforced || self.promises.iter().all(Target::passed)
-    }
-
     /// Formats the results as a human-readable table.
     pub fn table(&self) -> String {
         let bare = self.figures.iter().find(|figure| figure.name == BARE);
@@ -123,14 +94,8 @@ impl Outcome {
             "\n{} rounds of {} {:?} frames in batches of {}; medians of CPU time on one core.\n\n",
             self.effort.rounds, self.effort.frames, self.effort.transport, self.effort.batch
         );
-        for promise in &self.promises {
-            let verdict = match (self.enforced, promise.passed()) {
-                (false, _) => "not checked",
-                (true, true) => "ok",
-                (true, false) => "FAILED",
-            };
-            let Target { description, at_most, measured } = promise;
-            text += &format!("{verdict}: {description}: {measured:.3}, at most {at_most:.3}\n");
+        for target in &self.targets {
+            text += &format!("{target}\n");
         }
         text
     }
@@ -154,27 +119,13 @@ impl Outcome {
                 })
             })
             .collect();
-        let promises: Vec<_> = self
-            .promises
-            .iter()
-            .map(|promise| {
-                json!({
-                    "says": promise.description,
-                    "at_most": promise.at_most,
-                    "measured": promise.measured,
-                    "held": promise.passed(),
-                })
-            })
-            .collect();
         let all = json!({
             "rounds": self.effort.rounds,
             "frames": self.effort.frames,
             "batch": self.effort.batch,
             "transport": format!("{:?}", self.effort.transport).to_lowercase(),
-            "judged": self.enforced,
-            "held": self.passed(),
             "figures": figures,
-            "promises": promises,
+            "targets": self.targets,
         });
         serde_json::to_string_pretty(&all).context("writing JSON")
     }
@@ -183,19 +134,16 @@ impl Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::reject::frame::Transport;
-
-    const EFFORT: RunParams = RunParams { rounds: 1, frames: 1, batch: 1, transport: Transport::Udp };
 
     fn figure(name: &str, ns: &[f64]) -> Measurement {
         Measurement { name: name.into(), description: String::new(), accepted_clients: 0, ns: ns.to_vec() }
     }
 
-    fn outcome(ours: f64, cluster: f64, many_vips: f64) -> Outcome {
+    fn all_met(ours: f64, cluster: f64, many_vips: f64) -> bool {
         of_services(ours, cluster, many_vips, ours)
     }
 
-    fn of_services(ours: f64, cluster: f64, many_vips: f64, services: f64) -> Outcome {
+    fn of_services(ours: f64, cluster: f64, many_vips: f64, services: f64) -> bool {
         let figures = vec![
             figure(BARE, &[100.0]),
             figure(XT_CLUSTER, &[cluster]),
@@ -209,21 +157,18 @@ mod tests {
             figure(MANY_SERVICES, &[services]),
             figure(MANY_SERVICES_CATCH_ALL, &[ours]),
         ];
-        let promises = evaluate_targets(&figures).unwrap();
-        Outcome { figures, promises, effort: EFFORT, enforced: true }
+        evaluate_targets(&figures).unwrap().iter().all(Target::is_met)
     }
 
     #[test]
-    fn each_target_can_fail() {
-        assert!(outcome(135.0, 226.0, 141.0).passed());
-        assert!(!outcome(136.0, 500.0, 136.0).passed(), "dearer than 1.35 times the bare drop");
-        assert!(!outcome(135.0, 220.0, 135.0).passed(), "dearer than 0.6 of xt_cluster");
-        assert!(!outcome(120.0, 405.0, 130.0).passed(), "32 VIPs dearer than one");
-        assert!(!outcome(120.0, 405.0, 110.0).passed(), "one VIP dearer than 32");
-        assert!(of_services(120.0, 405.0, 120.0, 132.0).passed());
-        assert!(!of_services(120.0, 405.0, 120.0, 133.0).passed(), "32 services dearer than 1.1 times one");
-        let quick = Outcome { enforced: false, ..outcome(200.0, 200.0, 300.0) };
-        assert!(quick.passed() && quick.table().contains("not checked"));
+    fn each_target_can_be_missed() {
+        assert!(all_met(135.0, 226.0, 141.0));
+        assert!(!all_met(136.0, 500.0, 136.0), "slower than 1.35 times the bare drop");
+        assert!(!all_met(135.0, 220.0, 135.0), "slower than 0.6 of xt_cluster");
+        assert!(!all_met(120.0, 405.0, 130.0), "32 VIPs slower than one");
+        assert!(!all_met(120.0, 405.0, 110.0), "one VIP slower than 32");
+        assert!(of_services(120.0, 405.0, 120.0, 132.0));
+        assert!(!of_services(120.0, 405.0, 120.0, 133.0), "32 services slower than 1.1 times one");
     }
 
     #[test]

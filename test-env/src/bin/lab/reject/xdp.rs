@@ -17,8 +17,9 @@ use super::contender::{self, CLIENTS, SLICES, client};
 use super::frame::frame;
 use super::lab::{CLUSTER_MAC, Lab, VIP4, VIP6};
 use super::measure::{Measurement, RunParams, cpu_ns, run_interleaved};
-use super::report::{Target, ratio};
+use super::report::ratio;
 use super::tap::Tap;
+use crate::target::Target;
 
 /// Maximum cost, as a multiple of the drop-only program.
 const MAX_RATIO_TO_BARE: f64 = 1.6;
@@ -75,13 +76,15 @@ pub fn measure(lab: &Lab, effort: RunParams) -> Result<(Vec<Measurement>, Vec<Ta
         Measurement { name: format!("{way:?}: {name}").to_lowercase(), description, accepted_clients: 0, ns }
     };
     let figures: Vec<Measurement> = turns.into_iter().zip(times).map(figure).collect();
-    let promise = |ours: &Measurement| Target {
-        description: format!("{} / {}", ours.name, figures[0].name),
-        at_most: MAX_RATIO_TO_BARE,
-        measured: ratio(ours, &figures[0]),
+    let target = |ours: &Measurement| {
+        Target::new(
+            format!("{} / {}", ours.name, figures[0].name),
+            ratio(ours, &figures[0]),
+            MAX_RATIO_TO_BARE,
+        )
     };
-    let promises = figures[1..programs.len()].iter().map(promise).collect();
-    Ok((figures, promises))
+    let targets = figures[1..programs.len()].iter().map(target).collect();
+    Ok((figures, targets))
 }
 
 /// Builds frames from clients that belong to other hosts.

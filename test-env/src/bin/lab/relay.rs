@@ -2,18 +2,23 @@
 //!
 //! Every path gets the same packets from the router's MAC address, and must address them to the MAC address of the host
 //! that owns all slices. The reference paths run on machines without an agent, so that they pass none of its rules.
+//!
+//! Run it with `test-env/bench/relay`.
 
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Result;
+use clap::Args;
 use onemac_test_env::forwarding::{Sink, TrafficKind, create_sinks, measure_rounds};
 use onemac_test_env::frames::mac;
 use onemac_test_env::{Host, Lab, Netns, Plan, addr, client_v4, client_v6, median};
 use onemac_testkit::frames::{ethernet_ip, udp_packet};
-use onemac_testkit::say;
+use onemac_testkit::{progress, say};
+
+use crate::target::Target;
 
 /// Target for the cost of a relayed packet relative to IP forwarding.
-const GOAL: f64 = 1.0;
+const TARGET: f64 = 1.0;
 const CLIENTS: u16 = 1000;
 const PORT: u16 = 5300;
 /// MAC address of the interface on which a reference machine receives.
@@ -28,8 +33,24 @@ struct Path {
     output: String,
 }
 
-/// Prints the cost of every path, and returns the targets that were missed.
-pub fn compare(rounds: usize, frames: usize) -> Result<Vec<String>> {
+/// Measures the CPU cost of a relayed packet next to kernel IP forwarding.
+#[derive(Args)]
+pub struct Options {
+    /// Rounds per forwarding path.
+    #[arg(long, value_name = "N", default_value_t = 31, default_value_if("quick", "true", "3"))]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: u16,
+    /// Frames per round.
+    #[arg(long, value_name = "N", default_value_t = 20_000, default_value_if("quick", "true", "2000"))]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    frames: u32,
+    /// Smoke test: three rounds of 2,000 frames.
+    #[arg(long)]
+    quick: bool,
+}
+
+pub fn run(options: Options) -> Result<()> {
+    let _line = progress::show();
     let mut plan = Plan::hosts(2).lease("3s").link("relay");
     // The first host owns no slices, so it relays every packet.
     plan.config.hosts[0].weight = 0;
@@ -54,8 +75,9 @@ pub fn compare(rounds: usize, frames: usize) -> Result<Vec<String>> {
             kinds.push(TrafficKind::new(switch, &name, port, output, datagrams(to, clients, *vip))?);
         }
     }
-    measure_rounds(switch, &mut kinds, rounds, frames)?;
-    Ok(print_results(&kinds[0], &kinds[1..], paths.len()))
+    measure_rounds(switch, &mut kinds, options.rounds.into(), options.frames as usize)?;
+    print_results(&kinds[0], &kinds[1..], paths.len());
+    Ok(())
 }
 
 /// Sets up the paths. IP forwarding comes first and onemac second.
@@ -135,11 +157,10 @@ fn datagrams(to: &str, clients: &[IpAddr], vip: IpAddr) -> Vec<Vec<u8>> {
     clients.iter().map(|client| ethernet_ip(mac(to), mac(addr::ROUTER_MAC), &packet(client))).collect()
 }
 
-/// Prints one block of `paths` rows for each address family, and returns the targets that were missed.
-fn print_results(bare: &TrafficKind, kinds: &[TrafficKind], paths: usize) -> Vec<String> {
+/// Prints one block of `paths` rows for each address family.
+fn print_results(bare: &TrafficKind, kinds: &[TrafficKind], paths: usize) {
     say!("{:<38}{:>14}{:>18}{:>28}", "", "ns per packet", "forwarding only", "relative to IP forwarding");
     say!("{:<38}{:>14.0}", bare.name, median(bare.ns.clone()));
-    let mut missed = Vec::new();
     for family in kinds.chunks(paths) {
         let routed = family[0].forwarding_cost(bare);
         let ratio = |kind: &TrafficKind| {
@@ -149,10 +170,7 @@ fn print_results(bare: &TrafficKind, kinds: &[TrafficKind], paths: usize) -> Vec
             let (all, net) = (median(kind.ns.clone()), median(kind.forwarding_cost(bare)));
             say!("{:<38}{all:>14.0}{net:>18.0}{:>28.2}", kind.name, ratio(kind));
         }
-        let (name, ratio) = (&family[1].name, ratio(&family[1]));
-        if ratio > GOAL {
-            missed.push(format!("{name} costs {ratio:.2} times as much as IP forwarding (target {GOAL})"));
-        }
+        let description = format!("{}, relative to IP forwarding", family[1].name);
+        say!("{}", Target::new(description, ratio(&family[1]), TARGET));
     }
-    missed
 }
