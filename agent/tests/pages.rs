@@ -1,5 +1,5 @@
-//! Checks the README, the changelog and the manual: links resolve (also in the package), the paths that they mention exist,
-//! their commands parse, and the quick start works.
+//! Checks the README, the changelog and the manual: the package has what they link to, the paths that they mention exist,
+//! their commands parse, and the quick start works. `test-env/site` checks the anchors and the index.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::BTreeSet;
@@ -37,26 +37,15 @@ fn lines(text: &str, of_code: bool) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Returns the targets of a page's links, except for external ones.
-fn links(text: &str) -> Vec<&str> {
+/// Returns the files that a page links to.
+fn linked_files(text: &str) -> Vec<&str> {
     let targets = lines(text, false).flat_map(|line| line.split("](").skip(1));
-    let targets = targets.map(|rest| rest.split(')').next().unwrap());
-    targets.filter(|target| !target.starts_with("http")).collect()
-}
-
-/// Returns the anchors of a page's headings.
-fn anchors(text: &str) -> BTreeSet<String> {
-    let headings = lines(text, false).filter(|line| line.starts_with('#'));
-    let anchor = |heading: &str| -> String {
-        let kept = heading.trim_start_matches('#').trim().to_lowercase();
-        let kept = kept.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
-        kept.map(|c| if c == ' ' { '-' } else { c }).collect()
-    };
-    headings.map(anchor).collect()
+    let targets = targets.map(|rest| rest.split([')', '#']).next().unwrap());
+    targets.filter(|target| !target.is_empty() && !target.starts_with("http")).collect()
 }
 
 #[test]
-fn links_resolve_in_the_repository_and_in_the_package() {
+fn package_includes_every_linked_file() {
     // Parse each asset into its source folder, its file name or pattern, and its destination folder in the package.
     let manifest = fs::read_to_string(root().join("agent/Cargo.toml")).unwrap();
     let assets: Vec<(PathBuf, String, String)> = manifest
@@ -80,22 +69,11 @@ fn links_resolve_in_the_repository_and_in_the_package() {
         })
     };
     let mut found = 0;
-    for (page, text) in pages() {
-        for link in links(&text) {
-            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let to = match file {
-                "" => root().join(&page),
-                _ => root().join(page.parent().unwrap()).join(file),
-            };
-            let to = to.canonicalize().unwrap_or_else(|_| panic!("{}: {link} leads nowhere", page.display()));
-            if !anchor.is_empty() {
-                let there = anchors(&fs::read_to_string(&to).unwrap());
-                assert!(there.contains(anchor), "{}: {link} names no heading", page.display());
-            }
-            if is_packaged(&page) {
-                let to = to.strip_prefix(root()).unwrap();
-                assert!(is_packaged(to), "{}: {link} is not in the package", page.display());
-            }
+    for (page, text) in pages().into_iter().filter(|(page, _)| is_packaged(page)) {
+        for file in linked_files(&text) {
+            let to = root().join(page.parent().unwrap()).join(file).canonicalize();
+            let is_included = to.is_ok_and(|to| is_packaged(to.strip_prefix(root()).unwrap()));
+            assert!(is_included, "{}: {file} is not in the package", page.display());
             found += 1;
         }
     }
@@ -202,20 +180,6 @@ fn files_and_variables_are_listed() {
     assert!(found.len() > 10, "{found:?}");
     for name in found {
         assert!(page.contains(&format!("`{name}`")), "docs/reference/files.md does not list {name}");
-    }
-}
-
-#[test]
-fn index_links_to_every_page() {
-    let index = fs::read_to_string(root().join("docs/README.md")).unwrap();
-    let linked: BTreeSet<PathBuf> = links(&index).iter().map(|link| Path::new("docs").join(link)).collect();
-    for (page, _) in pages() {
-        let is_manual_page = page.starts_with("docs") && page != Path::new("docs/README.md");
-        assert!(
-            !is_manual_page || linked.contains(&page),
-            "docs/README.md has no link to {}",
-            page.display()
-        );
     }
 }
 
