@@ -56,7 +56,7 @@ fn saved_ruleset_loads_and_accepts_no_vip_traffic() {
     });
 }
 
-/// Only the chains' hooks refer to the interface. Kernels before 6.16 require it to exist, and docs/internals/ruleset.md
+/// Only the chains' hooks refer to the interface. Kernels before 6.16 require it to exist, and docs/reference/firewalls.md
 /// describes the workaround.
 #[test]
 #[ignore = "needs root"]
