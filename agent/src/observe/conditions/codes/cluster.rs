@@ -4,8 +4,9 @@ codes! {
     HOST_DOWN "host-down" ["gone"]
         "A host has stopped sending heartbeats"
         "No heartbeat has arrived from the host for longer than its lease can last, so the remaining hosts take over \
-         its clients. Connections that it was handling are lost. If at least half of a cluster of three or more hosts \
-         is down, the warning is urgent: the network may be partitioned, and both sides may be serving (split brain)."
+         its clients. Its connections are lost, unless it was only paused and serves again within \
+         `timing.reset_after`. If at least half of a cluster of three or more hosts is down, the warning is urgent: \
+         the network may be partitioned, and both sides may be serving (split brain)."
         "Check that the machine and its agent are running. If they are, run `onemac status` there and restore \
          connectivity between the gossip addresses.";
 
@@ -68,10 +69,10 @@ codes! {
 
     HELD_DOWN "held-down" ["holds back"]
         "This host is held down after a failure"
-        "This host recently lost connectivity or responded too slowly. It stays out of service until its connection \
-         has been stable for a while, so that a flapping link does not move clients back and forth. The first \
-         hold-down lasts about a second with the default timing. If the fault recurs within a minute, it lasts 10 \
-         seconds and doubles each time, up to 5 minutes. It ends early if no other host is serving."
+        "This host has lost connectivity or responded too slowly. It stays out of service until its connection has \
+         been stable for about a second with the default timing, or until no other host is serving. If the fault \
+         recurs within a minute, the other hosts also keep its clients for 10 seconds, and for twice as long after \
+         each further fault, up to 5 minutes. This keeps a flapping link from moving clients back and forth."
         "Check the cable, and the switch port for errors or congestion. The host rejoins automatically.";
 
     LEASE_EXPIRED "lease-expired" ["no lease"]

@@ -78,7 +78,7 @@ codes! {
     MISDIRECTED_TRAFFIC "misdirected-traffic" ["misdirected"]
         "VIP traffic is sent to one host's own MAC"
         "A router or client sends VIP traffic to this host's own MAC address instead of the cluster MAC. This host \
-         relays it to the others unless a host runs release 0.2.0, but all of those clients lose service if it stops."
+         relays it to the others, but all of those clients lose service if it stops."
         "Clear the ARP and neighbour entries for the VIPs on that machine. A static entry must use the cluster MAC, \
          and no route may point to the VIPs through a single host.";
 
