@@ -5,6 +5,7 @@ import re
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
+from mkdocs.structure.pages import Page
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 INDEX = "docs/README.md"
@@ -33,7 +34,15 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     return Files(theme + [File(path, str(ROOT), config.site_dir, config.use_directory_urls) for path in paths])
 
 
-def on_page_markdown(markdown: str, **_: object) -> str:
+def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
+    # The manual names these pages without a link, because the package does not have them.
+    root = "../" * page.file.src_uri.count("/")
+    for path in PROJECT_PAGES.values():
+        markdown = re.sub(rf"(?<!\[)`{re.escape(path)}`", f"[`{path}`]({root}{path})", markdown)
+    return from_commonmark(markdown)
+
+
+def from_commonmark(markdown: str) -> str:
     """Converts the two features of CommonMark that Python-Markdown does not understand."""
     # Words after the language of a code block. A file name becomes its title.
     markdown = re.sub(r"^( *```\w+) (/.*)$", r'\1 title="\2"', markdown, flags=re.MULTILINE)
