@@ -17,11 +17,8 @@ theme:
   # The site loads nothing from other servers.
   font: false
   features: [content.code.copy, navigation.footer, navigation.top, search.highlight]
-  palette:
-    - media: "(prefers-color-scheme: light)"
-      scheme: default
-    - media: "(prefers-color-scheme: dark)"
-      scheme: slate
+
+extra_css: [docs/site.css]
 
 plugins:
   - search:

@@ -15,8 +15,8 @@ PROJECT_PAGES = {
     "Security policy": "SECURITY.md",
     "Fuzzing": "fuzz/README.md",
 }
-CONTENTS = ["README.md", *PROJECT_PAGES.values(), "LICENSE-*", "docs/**/*.md", "docs/**/*.svg", "examples/**/*.*"]
-
+PAGES = ["README.md", *PROJECT_PAGES.values(), "docs/**/*.md"]
+ASSETS = ["LICENSE-*", "docs/*.css", "docs/**/*.svg", "examples/**/*.*"]
 
 def on_config(config: MkDocsConfig) -> None:
     """Takes the navigation from the manual's index: a section for each heading, and a page for each table row."""
@@ -26,21 +26,21 @@ def on_config(config: MkDocsConfig) -> None:
         config.nav.append({section.partition("\n")[0]: [{title: f"docs/{path}"} for title, path in rows]})
     config.nav.append({"Project": [{title: path} for title, path in PROJECT_PAGES.items()]})
 
-
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Gives the site the layout of the repository, so that links to the README and the examples work in both."""
     theme = [file for file in files if file.src_dir != config.docs_dir]
-    paths = sorted(str(path.relative_to(ROOT)) for pattern in CONTENTS for path in ROOT.glob(pattern))
+    paths = sorted(str(path.relative_to(ROOT)) for pattern in PAGES + ASSETS for path in ROOT.glob(pattern))
     return Files(theme + [File(path, str(ROOT), config.site_dir, config.use_directory_urls) for path in paths])
 
-
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
+    # Most searches are for the guides and the reference.
+    if page.file.src_uri in [INDEX, *PROJECT_PAGES.values()] or page.file.src_uri.startswith("docs/internals/"):
+        page.meta["search"] = {"boost": 0.3}
     # The manual names these pages without a link, because the package does not have them.
     root = "../" * page.file.src_uri.count("/")
     for path in PROJECT_PAGES.values():
         markdown = re.sub(rf"(?<!\[)`{re.escape(path)}`", f"[`{path}`]({root}{path})", markdown)
     return from_commonmark(markdown)
-
 
 def from_commonmark(markdown: str) -> str:
     """Converts the two features of CommonMark that Python-Markdown does not understand."""
