@@ -313,11 +313,7 @@ impl Agent {
         }
         let Some(action) = self.node.poll_action() else { return self.outputs.pop_front() };
         match action {
-            Action::Publish { ref report, .. }
-                if self.has_stalled(now) && report.state != HostState::Left =>
-            {
-                return self.next(now);
-            }
+            _ if action.is_outdated_by_stall() && self.has_stalled(now) => return self.next(now),
             Action::Publish { report, to } => {
                 let more = self.additions();
                 let outgoing = self.exchange.send(now, (&report, &more), &to);

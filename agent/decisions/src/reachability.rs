@@ -47,7 +47,7 @@ pub(crate) struct Peers {
     pub miss_frames: bool,
     /// Whether they miss its delivery probes.
     pub miss_probes: bool,
-    /// Whether they have been acknowledging it in time for a while.
+    /// Whether it hears all of them, and they have been acknowledging it in time for a while.
     pub are_steady: bool,
 }
 

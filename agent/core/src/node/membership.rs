@@ -41,6 +41,8 @@ pub(super) struct Peer {
     pub stamp: Stamp,
     /// When the latest new report arrived. This is advanced by any time for which we have been stalled since.
     pub heard: Time,
+    /// When a later heartbeat arrived without its report, while this host's probes were failing.
+    pub partly_heard: Option<Time>,
     /// The value of `heard` when the peer last reported that it was serving, or when it was first heard.
     pub served_at: Time,
     /// The time since which the peer has been heard from without a gap as long as
@@ -202,6 +204,7 @@ impl Node {
             report,
             stamp,
             heard: now,
+            partly_heard: None,
             served_at,
             back: back.unwrap_or(now),
             overdue_contacts,

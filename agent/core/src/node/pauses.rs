@@ -11,6 +11,13 @@ use crate::report::{HostState, service_slices};
 use crate::slices::SliceSet;
 use crate::time::Time;
 
+impl Action {
+    /// Returns whether this action must be discarded after a stall. That applies to every report except a host's last one.
+    pub fn is_outdated_by_stall(&self) -> bool {
+        matches!(self, Action::Publish { report, .. } if report.state != HostState::Left)
+    }
+}
+
 impl Node {
     /// Returns whether this agent has been stalled since its last step, for so long that its peers have stopped waiting for it.
     ///
@@ -62,8 +69,7 @@ impl Node {
                 && !self.is_rule_disabled(Broken::ReportsAfterPause);
         }
         if self.is_catching_up {
-            let is_outdated = |action: &Action| matches!(action, Action::Publish { report, .. } if report.state != HostState::Left);
-            self.actions.retain(|action| !is_outdated(action));
+            self.actions.retain(|action| !action.is_outdated_by_stall());
         }
         let delay = if self.is_catching_up { heartbeat } else { heartbeat / 10 };
         self.next_heartbeat =

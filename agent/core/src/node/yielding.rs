@@ -50,8 +50,6 @@ struct Failure {
     contact: Option<Time>,
     /// Whether this host's link is losing frames, so that a peer's silence means little.
     is_lossy: bool,
-    /// When a peer with a better grade was last heard, even if only part of its report arrived.
-    peer_contact: Option<Time>,
 }
 
 impl Node {
@@ -85,9 +83,16 @@ impl Node {
         self.membership.live_peers().filter(is_late).map(|p| (p.report.host.as_str(), p.heard))
     }
 
+    /// Returns whether nothing suggests a fault between this host and any other in the config.
+    pub fn reaches_all_peers(&self, now: Time) -> bool {
+        self.is_steady(now)
+            && self.is_acked_within(now, self.ack_timeout())
+            && !self.has_silent_peer(now, self.ack_timeout())
+    }
+
     /// Returns whether the peers have been acknowledging this host in time for a while. That is at least a lease, because client
     /// frames that other hosts have already handled may still be on their way to it.
-    pub fn is_steady(&self, now: Time) -> bool {
+    fn is_steady(&self, now: Time) -> bool {
         now.since(self.connectivity.unsteady_at)
             >= self.timing.lease.max(self.timing.heartbeat * STEADY_HEARTBEATS)
     }
@@ -113,7 +118,7 @@ impl Node {
         self.set_grade(Grade { probes, ..self.connectivity.grade });
         let it = &mut self.connectivity;
         (it.is_improving, it.is_dual_stack) = (is_improving, is_dual_stack);
-        let new = Failure { since: now, contact: None, is_lossy: false, peer_contact: None };
+        let new = Failure { since: now, contact: None, is_lossy: false };
         it.failure = it.grade.has_failed().then(|| it.failure.unwrap_or(new));
         if probes.v4.max(probes.v6) == Some(true) {
             // The reply may be the only frame for a second.
@@ -130,13 +135,13 @@ impl Node {
         self.handle_frame(now);
     }
 
-    /// Records that a peer has been heard. If it has a better grade and this host has already left the view, the link is lossy.
+    /// Records that a peer has been heard, even if only part of its report arrived. If it has a better grade and this host has
+    /// already left the view, the link is lossy.
     pub(super) fn record_peer_contact(&mut self, now: Time, host: &str) {
-        if let Some(failure) = self.connectivity.failure
-            && self.connectivity.grade.is_worse_than(&self.grade_of(host))
-        {
-            let is_lossy = failure.is_lossy || self.is_isolated();
-            self.connectivity.failure = Some(Failure { is_lossy, peer_contact: Some(now), ..failure });
+        let is_lossy = self.is_isolated() && self.connectivity.grade.is_worse_than(&self.grade_of(host));
+        if let Some(failure) = &mut self.connectivity.failure {
+            failure.is_lossy |= is_lossy;
+            self.membership.peers.get_mut(host).into_iter().for_each(|peer| peer.partly_heard = Some(now));
         }
     }
 
@@ -248,14 +253,12 @@ impl Node {
 
     /// Returns whether a peer is heard, or its silence could be due to the fault that makes this host's probes fail.
     fn may_be_running(&self, now: Time, peer: &Peer) -> bool {
-        let silence = now.since(peer.heard);
+        let heard = peer.heard.max(peer.partly_heard.unwrap_or_default());
         let is_hidden_by = |failure: Failure| {
-            let began_with_it = failure.since.since(peer.heard) <= DETECTION_TIME + self.timing.lease;
-            let is_recent = |at| failure.is_lossy && now.since(at) < LOSSY_PEER_TIMEOUT;
-            began_with_it && (failure.contact.is_none() || is_recent(peer.heard))
-                || failure.peer_contact.is_some_and(is_recent)
+            failure.since.since(heard) <= DETECTION_TIME + self.timing.lease
+                && (failure.contact.is_none() || failure.is_lossy && now.since(heard) < LOSSY_PEER_TIMEOUT)
         };
-        silence < self.expiry() || self.connectivity.failure.is_some_and(is_hidden_by)
+        now.since(peer.heard) < self.expiry() || self.connectivity.failure.is_some_and(is_hidden_by)
     }
 
     fn is_long_outranked(&self, now: Time) -> bool {
@@ -269,11 +272,11 @@ impl Node {
             self.connectivity.failure.map_or(now, |failure| failure.contact.unwrap_or(failure.since));
         now.since(contact.min(self.isolation.last_frame)) >= self.timing.isolation_timeout()
             && self.partition == Partition::Serve
-            && self.has_silent_peer(now)
+            && self.has_silent_peer(now, self.timing.silence_timeout())
     }
 
-    fn has_silent_peer(&self, now: Time) -> bool {
-        let heard = self.configured_peers().filter(|p| now.since(p.heard) < self.timing.silence_timeout());
+    fn has_silent_peer(&self, now: Time, limit: Duration) -> bool {
+        let heard = self.configured_peers().filter(|p| now.since(p.heard) < limit);
         heard.count() < self.cluster.hosts.keys().filter(|host| **host != self.me).count()
     }
 }

@@ -62,7 +62,7 @@ impl Agent {
             unresponsive: self.unresponsive_peers(now).count(),
             miss_frames: self.exchange.peers_miss_frames(),
             miss_probes: self.peer_misses_our_probes(),
-            are_steady: self.is_steady(now),
+            are_steady: self.reaches_all_peers(now),
         }
     }
 }

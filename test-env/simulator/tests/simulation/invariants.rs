@@ -5,7 +5,6 @@ use onemac_sim::config::Config;
 use onemac_sim::fault::plan;
 use onemac_sim::run::run;
 use onemac_sim::summary::{Runs, Series, run_all};
-use onemac_sim::world::Severity;
 
 fn series(seeds: u64) -> Series {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -25,10 +24,7 @@ fn series(seeds: u64) -> Series {
 #[ignore = "slow; test-env/test runs it"]
 fn invariants_hold_in_two_thousand_runs() {
     let summary = run_all(&Series { max_violations: 20, ..series(2000) }, |_| {});
-    // One run shows a limit that docs/internals/connectivity.md lists: without a router, a quorum behind a one-way
-    // uplink does not yield. No other run may violate anything.
-    let found: Vec<_> = summary.violations.iter().map(|(seed, it)| (*seed, it.severity)).collect();
-    assert_eq!(found, [(1440, Severity::PermanentOutage)], "{:?}", summary.violations);
+    assert_eq!(summary.violations, []);
     assert_eq!(summary.runs, 2000);
     // Verify the fault coverage: there must be many faults of every kind, and partitions with an owner on each side.
     let counts = summary.counts;

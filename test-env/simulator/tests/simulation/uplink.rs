@@ -44,14 +44,13 @@ fn half_of_the_hosts_yield_when_nothing_reaches_their_switch() {
     }
 }
 
-/// This needs a router. docs/internals/connectivity.md lists the case without one as a limit.
 #[test]
 fn quorum_yields_when_nothing_reaches_its_switch() {
-    for (router, ms) in [(Router::Plain, 5000), (Router::LimitsEachSource, 5000)] {
+    for router in [Router::Plain, Router::LimitsEachSource, Router::None] {
         for mut world in clusters(3, router) {
             world.inject_fault(no_frames_to(&[0, 1]));
             advance(&mut world, 500);
-            assert_served_by(&mut world, &[2], ms - 500);
+            assert_served_by(&mut world, &[2], 4500);
         }
     }
 }
