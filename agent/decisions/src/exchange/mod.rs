@@ -223,7 +223,8 @@ impl Exchange {
         // Resend the body with a final message, which no host can request again. Also resend it when our serving role
         // changes, because hosts that are missing the body act on that role too.
         let is_last = report.state == HostState::Left;
-        if is_last || self.heartbeat.as_ref().is_some_and(|before| before.part != part) {
+        let awaits_resume = all && self.may_have_paused_peer(now);
+        if is_last || awaits_resume || self.heartbeat.as_ref().is_some_and(|before| before.part != part) {
             self.body_sent = false;
         }
         let heartbeat = Heartbeat {
@@ -240,7 +241,7 @@ impl Exchange {
             self.detect_small_mtu(now);
             self.detect_missed_frames(now);
         }
-        let room = self.max_message_size(now);
+        let room = if awaits_resume { SMALL } else { self.max_message_size(now) };
         let messages = heartbeat.messages(&self.me, Some(&*body).filter(|_| !self.body_sent), room);
         let unicast_to = match to {
             Recipients::One(host) => vec![host.clone()],
@@ -314,6 +315,18 @@ impl Exchange {
         let misses =
             |peer: &&Peer| matches!(peer.missing_from(self.tag), Some(Missing::Frames | Missing::Direct));
         self.peers_miss_frames = running().filter(misses).count() * 4 > running().count();
+    }
+
+    /// Returns whether the last peer that this host was hearing has just fallen silent.
+    ///
+    /// If it is paused, it has to read a recent report before it sends anything, so it cannot ask for a body that it has missed. Every
+    /// heartbeat therefore carries the body, in messages that fit through any port.
+    fn may_have_paused_peer(&self, now: Time) -> bool {
+        let last = self.peers.values().filter(|peer| peer.proven).filter_map(Peer::last_received).max();
+        let limit = self.timing.expiry() + self.timing.heartbeat * 2;
+        self.others.len() < LARGE_CLUSTER
+            && !self.is_recent(now, last)
+            && last.is_some_and(|at| now.since(at) <= limit)
     }
 
     /// Returns the size in bytes of the largest message that reaches all hosts.
