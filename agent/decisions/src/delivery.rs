@@ -177,7 +177,9 @@ impl DeliveryMonitor {
         let sends_probes =
             |host| agent.is_peer_alive(host) || agent.probing_peer(now, host).is_some() && has_link(host);
         let mut alive: Vec<&str> = hosts.filter(|host| sends_probes(*host)).collect();
-        self.relay.begin_tick(now, agent, &alive, self.history.interval);
+        // The rules recognise relayed packets only from the hosts in the view, so a test with any other would seem to fail.
+        let members: Vec<&str> = alive.iter().copied().filter(|host| agent.is_peer_alive(host)).collect();
+        self.relay.begin_tick(now, agent, &members, self.history.interval);
         alive.retain(|host| !self.relay.routed_peers().any(|routed| routed == *host));
         self.history.set_live_hosts(now, &alive);
     }
