@@ -13,10 +13,10 @@ const WINDOW: Duration = Duration::from_millis(1020);
 
 /// Frames per second for the router probes.
 pub const ROUTER_PROBES: usize = 4;
-/// Frames per second for everything else.
-pub const BACKGROUND: usize = 6;
-/// The part of [`BACKGROUND`] that may be spent on sending a frame for every VIP, which leaves room for the periodic frames.
-pub const BULK: usize = 5;
+/// Frames per second for everything else, except one that is left for the kernel's reply to the cluster's own test request.
+pub const BACKGROUND: usize = 5;
+/// Repeated announcements wait until fewer frames than this have been sent, which leaves room for the replies to a joining host.
+pub const REPEATS: usize = 3;
 
 /// The frames that have been sent in the last second.
 #[derive(Debug, Default)]
@@ -50,14 +50,15 @@ mod tests {
     fn no_second_has_more_frames_than_the_limit() {
         let mut budget = ArpBudget::new();
         let spend = |ms: &u64| {
-            let (now, available_at) = (Time::from_millis(*ms), budget.available_at(BULK));
-            let is_sent = budget.spend(now, BULK);
+            let (now, available_at) = (Time::from_millis(*ms), budget.available_at(BACKGROUND));
+            let is_sent = budget.spend(now, BACKGROUND);
             assert_eq!(is_sent, now >= available_at);
             is_sent
         };
         let sent: Vec<u64> = (900..5000).step_by(70).filter(spend).collect();
         assert!(
-            sent.len() >= 4 * BULK && sent.windows(BULK + 1).all(|it| it[BULK] - it[0] > 1000),
+            sent.len() >= 4 * BACKGROUND
+                && sent.windows(BACKGROUND + 1).all(|it| it[BACKGROUND] - it[0] > 1000),
             "{sent:?}"
         );
     }

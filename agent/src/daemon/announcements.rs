@@ -33,10 +33,11 @@ impl Announcements {
         if !serves || self.left == 0 || now < self.due {
             return;
         }
+        let is_repeat = self.left < ANNOUNCEMENT_COUNT;
         (self.left, self.due) = (self.left - 1, now + PAUSE);
         let kernel = Arc::clone(kernel);
         kernel.links.runtime.clone().spawn(async move {
-            if let Err(error) = kernel.announce(is_vip_taken).await {
+            if let Err(error) = kernel.announce(is_vip_taken, is_repeat).await {
                 tracing::warn!(
                     "cannot send gratuitous ARP or neighbour advertisements for the VIPs, so clients may keep using a \
                      stale MAC address: {error}"

@@ -1,6 +1,7 @@
 //! The ARP budget ([`onemac_decisions::arp_budget`]) that all threads of this process share.
 
-use onemac_decisions::arp_budget::{ArpBudget, BULK};
+use onemac_decisions::arp_budget::ArpBudget;
+pub use onemac_decisions::arp_budget::{BACKGROUND, REPEATS};
 use parking_lot::Mutex;
 
 use crate::util::clock;
@@ -9,13 +10,13 @@ pub static BUDGET: Mutex<ArpBudget> = Mutex::new(ArpBudget::new());
 
 /// Counts one of a series of ARP frames, and returns whether it may be sent now.
 pub fn try_spend() -> bool {
-    BUDGET.lock().spend(clock::now(), BULK)
+    BUDGET.lock().spend(clock::now(), BACKGROUND)
 }
 
-/// Blocks until one of a series of ARP frames may be sent, and counts it.
-pub fn wait() {
-    while !try_spend() {
-        let available_at = BUDGET.lock().available_at(BULK);
+/// Blocks until an ARP frame can be sent without exceeding `limit` frames per second, and counts it.
+pub fn wait(limit: usize) {
+    while !BUDGET.lock().spend(clock::now(), limit) {
+        let available_at = BUDGET.lock().available_at(limit);
         std::thread::sleep(available_at.since(clock::now()));
     }
 }

@@ -75,7 +75,7 @@ impl Holders {
 }
 
 /// Sends gratuitous ARP and unsolicited neighbour advertisements that map the VIPs to the cluster MAC.
-pub async fn announce(wanted: DesiredState) -> Result<()> {
+pub async fn announce(wanted: DesiredState, is_repeat: bool) -> Result<()> {
     let announce = move || {
         let socket = PacketSocket::open(if_nametoindex(wanted.interface.as_str())?, 0)?;
         let frame = |vip: &IpAddr| {
@@ -83,7 +83,7 @@ pub async fn announce(wanted: DesiredState) -> Result<()> {
         };
         wanted.vips.iter().try_for_each(|vip| {
             if vip.is_ipv4() {
-                arp_budget::wait();
+                arp_budget::wait(if is_repeat { arp_budget::REPEATS } else { arp_budget::BACKGROUND });
             }
             frame(vip).map_or(Ok(()), |frame| socket.send(&frame))
         })
@@ -104,7 +104,7 @@ fn probe_vips(wanted: &DesiredState) -> io::Result<Holders> {
                 IpAddr::V6(_) => {}
                 // A running host would have to reply to every probe, and is watching all VIPs for conflicts itself.
                 _ if is_cluster_running => continue,
-                _ if round == 0 => arp_budget::wait(),
+                _ if round == 0 => arp_budget::wait(arp_budget::BACKGROUND),
                 _ if arp_budget::try_spend() => {}
                 _ => continue,
             }

@@ -301,7 +301,7 @@ impl Kernel {
     /// Sends gratuitous ARP and unsolicited neighbour advertisements for the VIPs and for the real servers' gateway.
     /// This is skipped if something else has the address, because it would lose its clients. `is_vip_taken` tells whether the
     /// address resolution probes have found that.
-    pub async fn announce(&self, is_vip_taken: bool) -> Result<()> {
+    pub async fn announce(&self, is_vip_taken: bool, is_repeat: bool) -> Result<()> {
         let wanted = self.path.lock().await.wanted.clone();
         if self.links.find_local_conflict(&wanted.vips).await?.is_some() {
             return Ok(());
@@ -312,12 +312,12 @@ impl Kernel {
         };
         // In relay mode, each VIP is announced by the host that receives it.
         if !wanted.is_relay_mode() && !is_vip_taken {
-            conflict::announce(wanted).await?;
+            conflict::announce(wanted, is_repeat).await?;
         }
         if let Some(gateway) = gateway
             && conflict::describe_conflict(&gateway).await?.is_none()
         {
-            conflict::announce(gateway).await?;
+            conflict::announce(gateway, is_repeat).await?;
         }
         Ok(())
     }
