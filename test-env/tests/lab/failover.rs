@@ -221,9 +221,10 @@ fn host_fences_itself_when_agent_is_killed_or_stopped() -> Result<()> {
 fn resumed_agent_causes_no_duplicate_replies() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let watch = prober(&lab).watch(Duration::from_millis(50))?;
-    let host = lab.host(2);
-    // The pauses are shorter than the lease, about as long, longer, and much longer than the expiry.
-    for pause_ms in [300, 700, 800, 900, 1000, 1200, 3000] {
+    // The pauses are shorter than the lease, about as long, longer, and much longer than the expiry. The hosts take turns, because
+    // one that keeps pausing is held down for longer each time.
+    for (pause_ms, host) in [300, 700, 800, 900, 1000, 1200, 3000].into_iter().zip(lab.hosts().iter().cycle())
+    {
         host.signal_agent(Signal::SIGSTOP)?;
         sleep(Duration::from_millis(pause_ms));
         host.signal_agent(Signal::SIGCONT)?;
