@@ -1,6 +1,7 @@
 //! Model of a host's kernel as the protocol sees it. It stores the slice states and the lease expiry time, applies
 //! changes one at a time, and keeps running without its agent.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 
 use onemac_core::node::Change;
@@ -11,6 +12,7 @@ use onemac_core::time::Time;
 use onemac_decisions::relay::Routes;
 
 use crate::clock::{MS, SimTime};
+use crate::config::Config;
 use crate::mask::Mask;
 use crate::name::index;
 
@@ -71,15 +73,15 @@ pub struct InstalledSlices {
 impl InstalledSlices {
     /// Converts slice states into bitmasks for fast lookup.
     pub fn from_states(
-        told: &SliceStates,
+        states: &SliceStates,
         elsewhere: RemoteConnections,
         services: &[Service],
         slices: u32,
     ) -> Self {
         let mask = |set: &dyn Fn(&ServiceSlices) -> SliceSet| {
-            Mask::from_claims(&slice_states::select_per_service(told, set), services, slices)
+            Mask::from_claims(&slice_states::select_per_service(states, set), services, slices)
         };
-        let mut hosts: Vec<&String> = told.values().flat_map(|h| h.relaying.keys()).collect();
+        let mut hosts: Vec<&String> = states.values().flat_map(|h| h.relaying.keys()).collect();
         hosts.sort_unstable();
         hosts.dedup();
         let to = |host: &String| mask(&|h| h.relaying.get(host).cloned().unwrap_or_default());
@@ -94,7 +96,7 @@ impl InstalledSlices {
             incoming: mask(&|h| h.incoming.clone()),
             relaying: hosts.into_iter().filter_map(|host| Some((index(host)?, to(host)))).collect(),
             connections: mask(&|h| h.connection_only_slices()),
-            requested: told.clone(),
+            requested: states.clone(),
         }
     }
 
@@ -160,6 +162,20 @@ impl Kernel {
     /// Returns whether any of the agent's changes are still queued.
     pub fn has_pending_changes(&self) -> bool {
         self.queue.iter().any(|(_, work)| matches!(work, KernelRequest::Apply(..)))
+    }
+
+    /// Returns the installed slice states, followed by those that are still queued.
+    pub fn current_and_queued(&self, config: &Config) -> impl Iterator<Item = Cow<'_, InstalledSlices>> {
+        let queued = self.queue.iter().filter_map(|(_, request)| match request {
+            KernelRequest::Apply(change, elsewhere, _) => Some(Cow::Owned(InstalledSlices::from_states(
+                &change.slices,
+                elsewhere.clone(),
+                &config.services,
+                config.slices,
+            ))),
+            _ => None,
+        });
+        std::iter::once(Cow::Borrowed(&self.holds)).chain(queued)
     }
 
     /// Returns the maximum time from `now` until all requests have been applied, assuming that none is rejected.

@@ -7,9 +7,7 @@ use onemac_sim::relay::{Mutation, run};
 fn invariants_hold_with_two_and_four_hosts() {
     let violation = |seed| Some((seed, run(seed, None, None, false).1?));
     let violations: Vec<_> = (0..1000).filter_map(violation).collect();
-    // One run shows a limit that docs/internals/safety.md lists: the receiver learns of a successor only from its next heartbeat.
-    let found: Vec<_> = violations.iter().map(|(seed, violation)| (*seed, violation.property)).collect();
-    assert_eq!(found, [(670, "served after a failover")], "{violations:#?}");
+    assert_eq!(violations, []);
 }
 
 fn assert_detected(mutation: Mutation, property: &str) {

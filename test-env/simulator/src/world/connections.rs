@@ -24,8 +24,8 @@ impl World {
         kernel.alive = kernel.alive.minus(&lost);
     }
 
-    /// Returns the slices in which other hosts reset a host's connections. Hosts that have just woken up with a stopped
-    /// clock are ignored, as in the check for resets.
+    /// Returns the slices in which other hosts reset a host's connections, or have asked their kernels to. Hosts that have just
+    /// woken up with a stopped clock are ignored, as in the check for resets.
     fn reset_connections(&self, host: usize) -> Mask {
         let kernel = &self.hosts[host].kernel;
         let others = self
@@ -34,9 +34,8 @@ impl World {
             .enumerate()
             .filter(|(i, other)| *i != host && other.kernel.is_lease_valid(other.clock.read(self.now)))
             .filter(|(_, other)| self.now > other.outdated_lease_until);
-        others.fold(Mask::default(), |reset, (_, other)| {
-            reset.or(&other.kernel.holds.resets_of(&kernel.alive, host, kernel))
-        })
+        let states = others.flat_map(|(_, other)| other.kernel.current_and_queued(&self.config));
+        states.fold(Mask::default(), |reset, states| reset.or(&states.resets_of(&kernel.alive, host, kernel)))
     }
 
     /// Opens and closes connections, and lets agents scan conntrack.

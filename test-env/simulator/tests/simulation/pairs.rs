@@ -104,10 +104,9 @@ fn host_that_receives_few_frames_stays_out_of_service() {
 }
 
 #[test]
-fn lossy_host_yields_behind_a_router_even_if_it_was_serving_alone() {
+fn lossy_host_yields_behind_any_router_even_if_it_was_serving_alone() {
     let out = Impairment::default();
-    let routers = [Router::Plain, Router::LimitsEachSource];
-    for (config, was_alone) in pairs(&routers).flat_map(|it| [(it.clone(), false), (it, true)]) {
+    for (config, was_alone) in pairs(&ROUTERS).flat_map(|it| [(it.clone(), false), (it, true)]) {
         let mut plan = vec![at(
             12_000,
             Fault::Port { host: 0, into: Impairment { loss: 970, ..out }, out, ms: FOREVER },
@@ -128,7 +127,7 @@ fn lossy_host_yields_behind_a_router_even_if_it_was_serving_alone() {
 /// Random loss can spare the first probes, so no bound holds for every run.
 #[test]
 #[ignore = "slow; test-env/test runs it"]
-fn host_that_loses_most_outgoing_frames_nearly_always_stays_out_after_three_seconds() {
+fn host_that_loses_most_outgoing_frames_nearly_always_stays_out_after_five_seconds() {
     let into = Impairment::default();
     let is_spared = |world: &World| owned(world)[1..].iter().sum::<u32>() == 16;
     for hosts in [2, 4] {
@@ -141,8 +140,8 @@ fn host_that_loses_most_outgoing_frames_nearly_always_stays_out_after_three_seco
                 out: Impairment { loss: 700, ..into },
                 ms: FOREVER,
             });
-            advance(&mut world, 3000);
-            !is_spared(&world) || world.run(world.now + 27_000 * MS, |world| !is_spared(world)).unwrap()
+            advance(&mut world, 5000);
+            !is_spared(&world) || world.run(world.now + 25_000 * MS, |world| !is_spared(world)).unwrap()
         };
         let seeds: Vec<u64> = (0..400).step_by(2).filter(is_late_or_back).collect();
         assert!(seeds.len() <= 12, "{hosts} hosts: seeds {seeds:?}");
@@ -535,4 +534,12 @@ fn hosts_find_each_other_after_both_clocks_were_set_back() {
         advance(&mut world, 10_000);
         assert_eq!(owned(&world), before, "{config:?}");
     }
+}
+
+/// ns0's report changes while ns1 is paused and drops its frames. ns1 pauses again before its second heartbeat.
+#[test]
+fn paused_host_that_missed_a_report_does_not_end_the_lease_of_its_peer() {
+    let freeze = |ms| Fault::Freeze { host: 1, ms, stops_clock: false, queue: 3 };
+    let plan = [at(3990, freeze(554)), at(4771, freeze(687))];
+    assert_eq!(violations(100, None, &plan, &Config::from_seed(1_000_800, Some(2), None)), []);
 }
