@@ -317,16 +317,14 @@ impl Exchange {
         self.peers_miss_frames = running().filter(misses).count() * 4 > running().count();
     }
 
-    /// Returns whether the last peer that this host was hearing has just fallen silent.
+    /// Returns whether a peer in a small cluster has fallen silent within the last two expiries.
     ///
     /// If it is paused, it has to read a recent report before it sends anything, so it cannot ask for a body that it has missed. Every
     /// heartbeat therefore carries the body, in messages that fit through any port.
     fn may_have_paused_peer(&self, now: Time) -> bool {
-        let last = self.peers.values().filter(|peer| peer.proven).filter_map(Peer::last_received).max();
-        let limit = self.timing.expiry() + self.timing.heartbeat * 2;
+        let mut heard = self.peers.values().filter(|peer| peer.proven).filter_map(Peer::last_received);
         self.others.len() < LARGE_CLUSTER
-            && !self.is_recent(now, last)
-            && last.is_some_and(|at| now.since(at) <= limit)
+            && heard.any(|at| !self.is_recent(now, Some(at)) && now.since(at) <= self.timing.expiry() * 2)
     }
 
     /// Returns the size in bytes of the largest message that reaches all hosts.

@@ -543,3 +543,9 @@ fn paused_host_that_missed_a_report_does_not_end_the_lease_of_its_peer() {
     let plan = [at(3990, freeze(554)), at(4771, freeze(687))];
     assert_eq!(violations(100, None, &plan, &Config::from_seed(1_000_800, Some(2), None)), []);
 }
+
+#[test]
+fn paused_host_that_missed_a_takeover_does_not_end_the_lease_of_a_majority() {
+    let plan = [at(6509, Fault::Freeze { host: 4, ms: 903, stops_clock: false, queue: 12 })];
+    assert_eq!(violations(10, None, &plan, &Config::pauses_from_seed(596, None)), []);
+}
