@@ -26,6 +26,9 @@ const TIMING: &str = "timing: { heartbeat: 400ms, lease: 3200ms, reset_after: 20
 const FAILOVER: Duration = Duration::from_secs(4);
 /// The time between pauses. After it, a hold-down is as short as the first one.
 const REST: Duration = Duration::from_secs(70);
+/// For how long the guest must have had its share before the first pause. The emulator is slow on code that runs for the
+/// first time, so the guest may lose its slices again right after it has booted.
+const WARM_UP: Duration = Duration::from_secs(15);
 const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The load is light, so that a queue of 1,000 frames still has room after the failover.
@@ -68,14 +71,16 @@ pub fn run(options: Options) -> Result<ExitCode> {
     lab.host(2).start_responder()?;
     lab.host(2).start_agent()?;
     let mut guest = Guest::start(&lab, options.queue)?;
-    wait_for_share(&lab, &mut guest, BOOT_TIMEOUT)?;
+    wait_for_share(&lab, &mut guest, WARM_UP, BOOT_TIMEOUT)?;
     say!(
         "| Pause | Broken on the guest | Broken on the peer | Broken of those opened during the pause | Last reset \
          | Duplicate replies | Last duplicate | The peer lost its lease |\n|---|---|---|---|---|---|---|---|"
     );
     let mut broken = 0;
     for (index, pause) in options.pauses.iter().enumerate() {
-        progress::sleep_with_progress("waiting before the pause", if index == 0 { FAILOVER } else { REST });
+        if index > 0 {
+            progress::sleep_with_progress("waiting before the pause", REST);
+        }
         broken += measure(&lab, &mut guest, *pause)?;
     }
     if options.logs || broken > 0 {
@@ -88,13 +93,19 @@ pub fn run(options: Options) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn wait_for_share(lab: &Lab, guest: &mut Guest, limit: Duration) -> Result<()> {
+/// Waits until the guest has had its share of the slices for `span` without interruption.
+fn wait_for_share(lab: &Lab, guest: &mut Guest, span: Duration, limit: Duration) -> Result<()> {
+    let mut since = None;
     lab.wait_until("the guest has its share", limit, || {
         ensure!(
             guest.is_running(),
             FatalError(format!("the guest has stopped:\n{}", lab.host(1).agent_log(40)))
         );
-        Ok(owned_slices(&lab.host(2).agent_status()?)? == 512)
+        // Frequent status requests would take CPU time from the emulator.
+        sleep(Duration::from_millis(500));
+        let has_share = owned_slices(&lab.host(2).agent_status()?)? == 512;
+        since = has_share.then(|| since.unwrap_or_else(Instant::now));
+        Ok(since.is_some_and(|since| since.elapsed() >= span))
     })
     .map(drop)
 }
@@ -102,6 +113,11 @@ fn wait_for_share(lab: &Lab, guest: &mut Guest, limit: Duration) -> Result<()> {
 /// Pauses the guest once and prints a row. Returns the number of broken connections among those from before the pause.
 fn measure(lab: &Lab, guest: &mut Guest, pause: Duration) -> Result<usize> {
     let established = ConnectionPool::open_with(lab.clients(), CONNECTIONS)?;
+    ensure!(
+        established.connections().iter().any(|connection| connection.host == Some(1)),
+        "the guest has accepted no connection. It needs most of a CPU. The end of its log:\n{}",
+        lab.host(1).agent_log(20)
+    );
     let datagrams = Clients::start(lab.clients(), DATAGRAMS)?;
     let incarnation = lab.host(2).incarnation()?;
     sleep(FAILOVER);
@@ -119,7 +135,7 @@ fn measure(lab: &Lab, guest: &mut Guest, pause: Duration) -> Result<usize> {
     guest.execute("cont")?;
 
     sleep(2 * FAILOVER);
-    wait_for_share(lab, guest, RECOVERY_TIMEOUT)?;
+    wait_for_share(lab, guest, Duration::ZERO, RECOVERY_TIMEOUT)?;
     let (connections, broken) = count_broken(&established, RECOVERY_TIMEOUT);
     let (new, new_broken) =
         opened_meanwhile.map(|pool| count_broken(&pool, RECOVERY_TIMEOUT)).unwrap_or_default();
