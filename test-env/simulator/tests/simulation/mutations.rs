@@ -2,7 +2,7 @@
 //! scenario.
 
 use onemac_core::node::{Mutation, Partition, RULES};
-use onemac_sim::config::Config;
+use onemac_sim::config::{Config, RunKind};
 use onemac_sim::fault::{Fault, Incarnation, PlannedFault, plan};
 use onemac_sim::run::run;
 use onemac_sim::scenarios::{at, config, two_sides, violations};
@@ -39,6 +39,10 @@ fn scenario(rule: &str) -> Option<(Vec<PlannedFault>, Config)> {
         }
         "deaf-unawaited" => {
             Some((vec![at(4000, Fault::CannotReceive { host: 1, ms: 4000 })], config(4, Partition::Serve)))
+        }
+        "blindness" => {
+            let fault = Fault::NoDelivery { host: 1, ms: 3_600_000, peer_frames_too: false };
+            Some((vec![at(4000, fault)], Config { kind: RunKind::Persistent, ..config(3, Partition::Serve) }))
         }
         _ => None,
     }
