@@ -7,6 +7,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use onemac_config::Protocol;
+use onemac_core::report::OTHER_FAILURES;
 
 /// Maximum length of text quoted from a server or command, in bytes. It has to fit on one log line.
 pub(crate) const MAX_EXCERPT_LEN: usize = 200;
@@ -26,7 +27,8 @@ impl Failure {
     }
 
     pub(crate) fn with_others(self, others: impl Iterator<Item = Failure>) -> Self {
-        Failure { others: others.filter_map(|other| other.place).collect(), ..self }
+        let others = others.filter_map(|other| other.place).filter(|other| Some(*other) != self.place);
+        Failure { others: others.collect(), ..self }
     }
 }
 
@@ -48,9 +50,9 @@ impl fmt::Display for Failure {
             self.others.iter().map(|(address, _)| address.ip()).filter(|it| Some(*it) != first).collect();
         match (&Vec::from_iter(addresses)[..], self.others.first()) {
             ([], None) => Ok(()),
-            ([], Some((_, protocol))) => write!(f, " (it also fails over {protocol})"),
-            ([address], _) => write!(f, " (it also fails at {address})"),
-            (several, _) => write!(f, " (it also fails at {} other addresses)", several.len()),
+            ([], Some((_, protocol))) => write!(f, "{OTHER_FAILURES}over {protocol})"),
+            ([address], _) => write!(f, "{OTHER_FAILURES}at {address})"),
+            (several, _) => write!(f, "{OTHER_FAILURES}at {} other addresses)", several.len()),
         }
     }
 }

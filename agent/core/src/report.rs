@@ -82,6 +82,9 @@ pub(crate) fn merge_claims(claims: &mut Claims, more: &Claims) {
 /// Maximum length in bytes of a health check failure reason in a report.
 pub const MAX_REASON_LEN: usize = 64;
 
+/// Starts the remark at the end of a reason that lists further failed endpoints. A report leaves it out if it does not fit.
+pub const OTHER_FAILURES: &str = " (it also fails ";
+
 /// The state that a host publishes to its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {

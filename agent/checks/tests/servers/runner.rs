@@ -157,7 +157,7 @@ async fn waiting_for_sockets_does_not_count_towards_timeout() {
     let found = gather(&mut results, 31, 2).await;
     assert!(found["good"].iter().all(|outcome| outcome.result.is_ok()));
     let why = found["silent 0"][0].result.clone().unwrap_err();
-    assert!(why.ends_with("no response within 500 ms (it also fails over tcp)"), "{why}");
+    assert!(why.ends_with("no response within 500 ms"), "{why}");
     // The limit is 256, but the server may not yet have noticed that some connections are closed.
     assert!(MOST.load(Ordering::SeqCst) <= 2 * 256, "{MOST:?} sockets at once");
 }

@@ -8,7 +8,7 @@ use alloc::string::String;
 use serde::{Deserialize, Serialize};
 
 use super::{Action, Cause, ConnectionTracking, Event, Node, Phase};
-use crate::report::{MAX_REASON_LEN, Report};
+use crate::report::{MAX_REASON_LEN, OTHER_FAILURES, Report};
 use crate::slice_states;
 use crate::time::Time;
 use crate::view::{Cluster, ConfigId};
@@ -56,7 +56,7 @@ impl Node {
 
     /// Records a health check result. `why` is the failure reason, or `None` if the service is healthy.
     pub(super) fn set_health(&mut self, service: String, why: Option<String>) {
-        let ill = why.as_deref().map(|why| truncate_with_ellipsis(why, MAX_REASON_LEN));
+        let ill = why.as_deref().map(shorten_reason);
         if self.cluster.service(&service).is_none() || self.health_failures.get(&service) == ill.as_ref() {
             return;
         }
@@ -186,6 +186,12 @@ impl Node {
     }
 }
 
+/// Makes the reason for a failed health check fit into a report.
+fn shorten_reason(reason: &str) -> String {
+    let without_remark = reason.rsplit_once(OTHER_FAILURES).filter(|_| reason.len() > MAX_REASON_LEN);
+    truncate_with_ellipsis(without_remark.map_or(reason, |(first, _)| first), MAX_REASON_LEN)
+}
+
 /// Truncates `text` to at most `bytes` bytes, replacing the remainder with an ellipsis.
 fn truncate_with_ellipsis(text: &str, bytes: usize) -> String {
     if text.len() <= bytes {
@@ -203,6 +209,14 @@ fn has_config(report: &Report, id: ConfigId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn remark_about_other_endpoints_is_sent_whole_or_not_at_all() {
+        let short = "refused (it also fails at 192.0.2.81)";
+        assert_eq!(shorten_reason(short), short);
+        let long = "192.0.2.80:80/tcp: connection refused (it also fails at 192.0.2.81)";
+        assert_eq!(shorten_reason(long), "192.0.2.80:80/tcp: connection refused");
+    }
 
     #[test]
     fn truncates_long_reason_at_char_boundary() {
