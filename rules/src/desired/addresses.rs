@@ -29,7 +29,7 @@ impl Plan<'_> {
                 let is_this = Statement::Compare(Expr::Protocol, Op::Eq, protocol);
                 rules.push(rule(
                     "A service that has all ports of its VIPs.",
-                    "the address says which service",
+                    "select the service by VIP",
                     vec![is_for, is_this, goto(&service.address_chain())],
                 ));
             }

@@ -214,7 +214,7 @@ impl Plan<'_> {
         for version in self.versions() {
             rules.push(rule(
                 "An ICMP error about a real server's packet. The server needs it for path MTU discovery.",
-                "the quoted port says which service",
+                "ICMP error: select the service by the quoted port",
                 error(&version)
                     .into_iter()
                     .chain([Statement::Vmap(quoted(&version), version.errors.into())])
@@ -267,7 +267,7 @@ impl Plan<'_> {
         for (version, map) in self.connection_maps().chain(inherited) {
             rules.push(rule(
                 "A connection stays with its server, even if the slots have changed since it began.",
-                "a known connection",
+                "existing connection",
                 vec![
                     version.match_protocol(),
                     Statement::TcpNotSyn,
@@ -281,7 +281,7 @@ impl Plan<'_> {
             let to = self.by_slot(forward, &version, version.source);
             rules.push(rule(
                 "Choose the server for all other packets by hashing the client.",
-                "a new client",
+                "new client",
                 vec![version.match_protocol(), to],
             ));
         }
@@ -334,7 +334,7 @@ impl Plan<'_> {
             for id in [server.id, server.id | CLOSING] {
                 let is_it = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(id));
                 let why = "Connections on this host stay here.";
-                rules.push(rule(why, "this host itself", vec![is_it, goto(&service.object_name(MOVING))]));
+                rules.push(rule(why, "the local server", vec![is_it, goto(&service.object_name(MOVING))]));
             }
         }
         rules
@@ -358,7 +358,7 @@ impl Plan<'_> {
             new.push(rule(
                 "The slice came from another director, so conntrack must confirm that the connection is on \
                  this host.",
-                "must be known here",
+                "conntrack must know the connection",
                 vec![
                     Statement::Compare(Expr::Mark, Op::Eq, Value::Number(self.conntrack_check_mark())),
                     goto(LOCAL),

@@ -26,7 +26,7 @@ impl Plan<'_> {
                     true => "Guard: never announce a VIP with the macvlan interface's MAC address.",
                     false => "Guard: never announce a VIP with this host's own MAC address.",
                 },
-                "guard: wrong MAC announced",
+                "guard: VIP advertised with the wrong MAC",
                 vec![
                     has(ARP_HARDWARE_TYPE_HIGH, &[0]),
                     Statement::In(Expr::Field(Field::ArpSaddrIp), VIPS4.into()),
@@ -40,7 +40,7 @@ impl Plan<'_> {
             rules.push(rule(
                 "The same guard for neighbour discovery, which has the link-layer address in its first \
                  option.",
-                "guard: wrong MAC announced",
+                "guard: VIP advertised with the wrong MAC",
                 vec![
                     // Receivers ignore neighbour discovery with any other hop limit (RFC 4861, 7.1).
                     has(IP6_HOP_LIMIT, &[255]),
@@ -94,7 +94,7 @@ impl Plan<'_> {
     fn mask_rule(&self, why: &str) -> Rule {
         rule(
             why,
-            "mask the shared MAC",
+            "replace the cluster MAC with this host's MAC",
             vec![
                 Statement::Compare(Expr::Field(Field::EtherSaddr), Op::Eq, Value::Mac(self.shared_mac())),
                 Statement::SetMac(Field::EtherSaddr, self.wanted.interface_mac),

@@ -297,7 +297,7 @@ impl Plan<'_> {
                  advertisements.",
                 vec![rule(
                     "Rewrite the source, as for the cluster MAC.",
-                    "mask the gateway's MAC",
+                    "replace the gateway's MAC with this host's MAC",
                     vec![
                         Statement::Compare(Expr::Field(Field::EtherSaddr), Op::Eq, Value::Mac(gateway.mac)),
                         Statement::SetMac(Field::EtherSaddr, gateway.interface_mac),
@@ -452,7 +452,7 @@ impl Plan<'_> {
         }
         rules.push(rule(
             "Real servers reach the other hosts too, whatever the type of this interface.",
-            "real servers, for what is not forwarded to them",
+            "from a real server, for a service that it may not use",
             vec![by_device(), Statement::Counter, drop()],
         ));
         rules

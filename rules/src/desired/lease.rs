@@ -153,9 +153,9 @@ impl Plan<'_> {
         let (why, comment) = match then.last() {
             Some(Statement::Verdict(Verdict::Goto(_))) => (
                 "The lease is valid if the current time, without its lowest bits, is in the set.",
-                "ours, and the lease runs",
+                "accept while the lease is valid",
             ),
-            _ => ("Return to the calling chain if the lease is valid.", "the lease runs"),
+            _ => ("Return to the calling chain if the lease is valid.", "the lease is valid"),
         };
         let now = Expr::TimeBits(Quantum::for_lease(self.wanted.longest_lease).mask());
         vec![
@@ -163,7 +163,7 @@ impl Plan<'_> {
             rule(
                 "An agent that has crashed, hangs or has stopped does not renew the lease, so the host \
                  stops serving.",
-                "no lease: silent",
+                "the lease has expired",
                 vec![drop()],
             ),
         ]
@@ -174,7 +174,7 @@ impl Plan<'_> {
         let (token, quantum) = RENEWAL;
         rule(
             "A lease renewal from the agent, identified by its token. Store its time and drop the frame.",
-            "the agent renews the lease",
+            "lease renewal from the agent",
             vec![
                 // The kernel tests the first bit inline, which spares other frames the slower comparison of the token.
                 Statement::Compare(

@@ -3,8 +3,6 @@
 //! The kernel keeps such packets on the host, because the VIP is a local address. That is right for health checks, and for
 //! services that this host serves. All other packets are tagged as [`REMOTE`], and `hairpin` sends them to the cluster. Tags
 //! are packet priorities and not marks, so the host's routing, NAT and CONNMARK rules neither see nor change them.
-//!
-//! The comments of sets and chains that 0.2.0 has are unchanged. A different comment would make an upgrade replace the table.
 
 use super::{
     DesiredState, Plan, Service, SliceState, VIPS4, VIPS6, accept, chain, drop, goto, hairpin::LOOPBACK,
@@ -22,7 +20,7 @@ pub const CHECKS_GROUP: u32 = 61_053;
 
 /// After conntrack and before DNAT (linux/netfilter_ipv4.h).
 const MANGLE: i32 = -150;
-const LOCAL_REQUEST: &str = "asked";
+const LOCAL_REQUEST: &str = "local_request";
 /// Chain for packets that are served locally.
 const SERVED_LOCALLY: &str = "answered_here";
 /// Chain for packets to a single-writer service, which are served locally only while the agent is renewing the lease.
@@ -150,7 +148,7 @@ impl Plan<'_> {
                 let unserved = [asks, vec![Statement::Counter, drop()]].concat();
                 rules.push(rule(
                     "The server here would be a second writer.",
-                    "another host serves",
+                    "served by another host",
                     unserved,
                 ));
             }
@@ -183,7 +181,7 @@ impl Plan<'_> {
             ),
             chain(
                 LOCAL_REQUEST,
-                "own programs ask for a shared address",
+                "packets from local clients to a VIP",
                 "Which host serves?",
                 self.choose_host(),
             ),
@@ -193,7 +191,7 @@ impl Plan<'_> {
             let why = "Packets of local clients for one service.";
             chain(
                 &service.object_name(LOCAL_REQUEST),
-                "own programs ask for a service",
+                "packets from local clients to one service",
                 why,
                 by_map(service).into(),
             )
@@ -223,7 +221,11 @@ impl Plan<'_> {
         rules.push(rule("Commands of exec checks.", "exec checks", vec![is_check, accept()]));
         if self.tracked {
             let why = "A connection stays on the host where it began.";
-            rules.push(rule(why, "began here", vec![Statement::HasLocalOrigin, accept()]));
+            rules.push(rule(
+                why,
+                "connection opened on this host",
+                vec![Statement::HasLocalOrigin, accept()],
+            ));
         }
         for service in self.by_port() {
             for is_for in self.service_matches(service) {

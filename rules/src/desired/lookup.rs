@@ -23,7 +23,7 @@ impl Plan<'_> {
             rules.push(rule(
                 "Fast path for most packets: IPv4 without options (0x45), for a VIP (daddr), not ICMP \
                  (protocol), hashed by the client (saddr).",
-                "ip daddr @vips4, no options, not icmp: ip saddr says whose",
+                "IPv4 fast path (to a VIP, no IP options, not ICMP): look up the slice by source",
                 self.slice_lookup(
                     vec![
                         Statement::Compare(Expr::Raw(IP4_FIRST), Op::Eq, Value::Raw(vec![IP4_PLAIN])),
@@ -45,7 +45,7 @@ impl Plan<'_> {
             rules.extend(self.for_relaying_router(IP));
             rules.push(rule(
                 "Any other IPv4 packet for this host's own MAC address is the host's own traffic.",
-                "the host's own",
+                "traffic for this host's own addresses",
                 vec![
                     Statement::Compare(Expr::Raw(IP4_FIRST), Op::Eq, Value::Raw(vec![IP4_PLAIN])),
                     Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
@@ -57,7 +57,7 @@ impl Plan<'_> {
             rules.push(rule(
                 "Fast path for IPv6. l4proto skips extension headers. Delivery probes have a destination \
                  options header (0x3c).",
-                "ip6 saddr says whose",
+                "IPv6 fast path: look up the slice by source",
                 self.slice_lookup(
                     vec![
                         self.match_vip6(),
@@ -81,7 +81,7 @@ impl Plan<'_> {
             rules.push(rule(
                 "The host's own IPv6 traffic. ICMPv6 is excluded, because any solicitation may be for a \
                  VIP.",
-                "the host's own",
+                "traffic for this host's own addresses",
                 vec![
                     Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
                     Statement::Compare(Expr::Protocol, Op::Eq, IP6),
@@ -96,7 +96,7 @@ impl Plan<'_> {
                 "One host answers an ARP request for a VIP, whether it is broadcast or sent to the cluster \
                  MAC.",
                 "",
-                vec![Statement::In(Expr::Field(Field::ArpDaddrIp), VIPS4.into()), goto("asked4")],
+                vec![Statement::In(Expr::Field(Field::ArpDaddrIp), VIPS4.into()), goto("vip_arp")],
             ));
         }
         if !self.vips6.is_empty() && !self.wanted.is_relay_mode() {
@@ -116,7 +116,7 @@ impl Plan<'_> {
         rules.push(rule(
             "Drop everything else for the cluster MAC, or every host with forwarding enabled would forward \
              a copy.",
-            "not for a shared address",
+            "sent to the cluster MAC, but not to a VIP",
             vec![
                 // This is cheaper than comparing the MAC address, and excludes all frames sent to this host's own MAC
                 // address.
@@ -185,14 +185,14 @@ impl Plan<'_> {
         rules.extend(self.by_quoted_port(&error, quoted_port));
         rules.push(rule(
             "An ICMP error can come from any router, so hash the destination of the quoted packet.",
-            "the destination of the quoted packet says whose",
+            "ICMP error: look up the slice by the quoted destination",
             self.slice_lookup(error, quoted),
         ));
         rules.extend([
             rule(
                 "Hash the source of everything else: echo requests, fragments, and errors without a \
                  readable quoted packet.",
-                "the source says whose",
+                "look up the slice by source",
                 self.slice_lookup(Vec::new(), source),
             ),
             drop_unmapped_slice(),
@@ -203,17 +203,17 @@ impl Plan<'_> {
     pub(super) fn arp_request_chain(&self) -> Chain {
         if self.wanted.is_relay_mode() {
             let rules = vec![self.leave_to_agent(Vec::new())];
-            return chain("asked4", "ARP for a VIP", "ARP requests for a VIP.", rules);
+            return chain("vip_arp", "ARP for a VIP: the agent replies", "ARP requests for a VIP.", rules);
         }
         Chain {
-            name: "asked4".into(),
+            name: "vip_arp".into(),
             hook: None,
-            comment: "ARP about a shared address: one host answers".into(),
+            comment: "ARP for a VIP: only the owner of the sender's slice replies".into(),
             why: "ARP for a VIP. The owner of the sender's slice answers, while its lease is valid.".into(),
             rules: vec![
                 rule(
                     "Hash the sender's address.",
-                    "the asker says whose",
+                    "look up the slice by the ARP sender",
                     self.slice_lookup(Vec::new(), ARP_SENDER4),
                 ),
                 drop_unmapped_slice(),

@@ -80,7 +80,7 @@ impl Plan<'_> {
             rule("Another director has forwarded it.", "", vec![from_director(), back()]),
             rule(
                 "The switch has flooded a frame for another host, which will send it to the cluster MAC.",
-                "a second copy follows",
+                "the host that it is addressed to will relay it",
                 vec![is_type(PACKET_OTHER), to_relaying_host(), drop()],
             ),
             rule(

@@ -3,6 +3,14 @@
 //! This is the only module that knows why each rule exists. It is a pure function: the same [`DesiredState`] always yields
 //! the same [`Ruleset`], and nothing is read from the machine. docs/internals/ruleset.md and docs/internals/ruleset-details.md
 //! explain the result.
+//!
+//! An upgrade or a rollback updates the tables of another release in place, which limits what may change:
+//!
+//! - The comment of a table, set or chain must stay. The kernel cannot modify it, so the table would be replaced, and
+//!   packets in flight would be lost.
+//! - The name of a set, or of a chain that a map points to, must stay. Agents read their state back by these names, and
+//!   a lookup can miss an element that is being replaced.
+//! - The comment of a rule may change, and so may any other chain if its name changes too.
 
 mod addresses;
 mod bridge;

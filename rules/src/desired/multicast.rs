@@ -78,7 +78,7 @@ impl Plan<'_> {
             let sender = Field::ArpSaddrEther;
             rules.push(rule(
                 "Announce the multicast address, which no interface can have as its own.",
-                "announce the shared MAC",
+                "advertise the cluster MAC",
                 vec![
                     Statement::Compare(Expr::Field(sender), Op::Eq, Value::Mac(own)),
                     Statement::SetMac(sender, group),
@@ -88,7 +88,7 @@ impl Plan<'_> {
         if !self.vips6.is_empty() {
             rules.push(rule(
                 "The same for neighbour discovery. Both addresses have the same checksum.",
-                "announce the shared MAC",
+                "advertise the cluster MAC",
                 vec![
                     Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()),
                     Statement::Compare(Expr::Raw(ND_LINK_ADDRESS), Op::Eq, Value::Raw(own.0.to_vec())),
@@ -108,7 +108,7 @@ impl Plan<'_> {
         vec![
             rule(
                 "The kernel answers IGMP queries.",
-                "a querier asks",
+                "IGMP query",
                 vec![
                     is_ip(),
                     to(Op::Eq),
@@ -120,12 +120,12 @@ impl Plan<'_> {
             rule(
                 "Drop other hosts' IGMP reports. They would suppress this host's report, and its port would \
                  get no traffic.",
-                "reports of other hosts",
+                "IGMP reports of other hosts",
                 vec![is_ip(), to(Op::Eq), drop()],
             ),
             rule(
                 "Other groups have the same MAC address, and this host may be in one of them.",
-                "another group",
+                "another multicast group",
                 vec![is_ip(), Statement::Compare(MULTICAST, Op::Eq, Value::Number2(0xe000)), accept()],
             ),
         ]

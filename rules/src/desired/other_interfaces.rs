@@ -112,12 +112,12 @@ impl Plan<'_> {
         rules.extend([
             rule(
                 "Local containers, if the reply is routed through the same interface.",
-                "own containers",
+                "local containers and VMs",
                 is_own.into_iter().chain([accept()]).collect(),
             ),
             rule(
                 "Any other interface may lead to a network on which several hosts receive the packet.",
-                "by another device",
+                "arrived on another interface",
                 vec![Statement::Counter, drop()],
             ),
         ]);
@@ -138,7 +138,7 @@ impl Plan<'_> {
             ),
             rule(
                 "No other interface may answer for a VIP.",
-                "by another device",
+                "arrived on another interface",
                 vec![
                     Statement::Compare(Expr::InputName, Op::Ne, self.macvlan_name()),
                     about_vips(),
@@ -149,7 +149,7 @@ impl Plan<'_> {
         ];
         let said = vec![rule(
             "Guard: no interface may announce a VIP with another MAC address.",
-            "guard: wrong MAC announced",
+            "guard: VIP advertised with the wrong MAC",
             vec![
                 Statement::In(Expr::Field(Field::ArpSaddrIp), VIPS4.into()),
                 Statement::Compare(Expr::Field(Field::ArpSaddrEther), Op::Ne, Value::Mac(self.shared_mac())),
@@ -164,16 +164,16 @@ impl Plan<'_> {
             sets: self.vip_set_copies().into_iter().filter(|set| set.name == VIPS4).collect(),
             chains: vec![
                 hooked(
-                    "asked",
+                    "arp_in",
                     Hook { place: HookPoint::ArpInput, priority: 0 },
-                    "one device answers for the shared addresses",
+                    "only the macvlan interface answers ARP for a VIP",
                     "Every incoming ARP packet, on all interfaces.",
                     asked,
                 ),
                 hooked(
-                    "said",
+                    "arp_out",
                     Hook { place: HookPoint::ArpOutput, priority: 0 },
-                    "the shared addresses have one MAC",
+                    "a VIP is advertised only with the cluster MAC",
                     "Every ARP packet that the kernel sends, on all interfaces.",
                     [self.subnet_arp_requests(), said].concat(),
                 ),
@@ -238,7 +238,7 @@ fn to_test_client(client: &IpAddr) -> Rule {
     };
     rule(
         "Replies to the agent's probes of real servers, which it has already read from the interface.",
-        "answers to the agent's test client",
+        "replies to the agent's forwarding checks",
         vec![is_this, drop()],
     )
 }

@@ -98,7 +98,7 @@ impl Forward {
         let no_mark = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(0));
         Some(rule(
             "A client stays with its server.",
-            "a known client",
+            "persistent client",
             vec![no_mark, jump(&self.object_name("persistent"))],
         ))
     }

@@ -126,7 +126,7 @@ impl Plan<'_> {
             rules.push(rule(
                 "Find the service by the port, for any protocol. Packets that do not match return from its \
                  chain.",
-                "the port says which service",
+                "select the service by port",
                 vec![Statement::Vmap(DESTINATION, PORTS.into())],
             ));
         }
@@ -144,7 +144,7 @@ impl Plan<'_> {
             for &(number, name) in &service.portless {
                 let is_this = Statement::Compare(Expr::L4Proto, Op::Eq, Value::Named(number, name));
                 let goes = |is_for| {
-                    let comment = "the protocol says which service";
+                    let comment = "select the service by protocol";
                     rule(
                         "A protocol without ports.",
                         comment,
@@ -172,7 +172,7 @@ impl Plan<'_> {
                 Some(rule(
                     "IPv4 without options (0x45), for a VIP (daddr), not a fragment, hashed by the client \
                      (saddr).",
-                    "no options, no fragment: the source says whose",
+                    "fast path: look up the slice by source",
                     self.slice_lookup_for(
                         service,
                         vec![
@@ -191,7 +191,7 @@ impl Plan<'_> {
                 let is_for = self.is_plain_for(service, false)?;
                 Some(rule(
                     "The same for IPv6 without extension headers, which excludes fragments.",
-                    "no other headers: the source says whose",
+                    "fast path: look up the slice by source",
                     self.slice_lookup_for(
                         service,
                         vec![which.matches(Expr::Field(Field::Ip6NextHeader)), is_for],
@@ -205,7 +205,7 @@ impl Plan<'_> {
                 let is_for = self.match_service_vip(service, is_ip4)?;
                 Some(rule(
                     "With options or extension headers.",
-                    "no fragment",
+                    "not fragmented",
                     vec![is_for, which.matches(Expr::L4Proto), whole.clone(), goto(&service.chain())],
                 ))
             }));
@@ -230,7 +230,7 @@ impl Plan<'_> {
             let quoted = Statement::Vmap(Expr::RawPair(quoted.protocol, quoted.port), quoted.map.into());
             rules.push(rule(
                 "An ICMP error belongs to the service that has the source port of the quoted packet.",
-                "the quoted port says which service",
+                "ICMP error: select the service by the quoted port",
                 readable().into_iter().chain([quoted]).collect(),
             ));
         }
@@ -366,7 +366,7 @@ impl Plan<'_> {
                     &service.chain(),
                     "slices of a service",
                     "Slow path for this service.",
-                    looks(service, SOURCE4, SOURCE6, "the source says whose", probes),
+                    looks(service, SOURCE4, SOURCE6, "look up the slice by source", probes),
                 ),
                 chain(
                     &service.errors_chain(),
@@ -376,7 +376,7 @@ impl Plan<'_> {
                         service,
                         QUOTED4_CLIENT,
                         QUOTED6_CLIENT,
-                        "the destination of the quoted packet says whose",
+                        "ICMP error: look up the slice by the quoted destination",
                         Vec::new(),
                     ),
                 ),

@@ -74,7 +74,11 @@ impl Plan<'_> {
     /// Returns the rule that keeps matching requests for a VIP away from the macvlan interface, which would answer them.
     pub(super) fn leave_to_agent(&self, mut matching: Vec<Statement>) -> Rule {
         matching.extend([Statement::SetMac(Field::EtherDaddr, self.wanted.interface_mac), accept()]);
-        rule("The agent answers if this host receives the VIP's traffic.", "the agent answers", matching)
+        rule(
+            "The agent answers if this host receives the VIP's traffic.",
+            "the agent replies instead of the kernel",
+            matching,
+        )
     }
 
     /// Returns the first rule for accepted packets.

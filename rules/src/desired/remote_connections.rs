@@ -149,7 +149,7 @@ mod tests {
         let loads = [[(12, 4, 1), (0, 2, 9)], [(8, 16, 1), (0, 2, 2)]];
         for (rule, (text, loads)) in chain.rules.iter().zip(texts.iter().zip(loads)) {
             let start = "tcp flags != syn / fin,syn,rst,ack";
-            let end = "goto shared comment \"not opening, lives elsewhere\"";
+            let end = "goto shared comment \"not a SYN, and another host has the connection\"";
             assert_eq!(rule.to_nft(), format!("{start} {text} {end}"));
             let code = rule.bytecode(Family::Netdev);
             let found: Vec<_> = code

@@ -101,12 +101,12 @@ impl Plan<'_> {
             let why = "An ICMP error can come from any router, and quotes a packet to the client.";
             rules.push(rule(
                 why,
-                "the destination of the quoted packet says whose",
+                "ICMP error: look up the slice by the quoted destination",
                 self.slice_lookup(vec![error, whole], quoted),
             ));
             rules.push(rule(
                 "Hash the client's address.",
-                "the source says whose",
+                "look up the slice by source",
                 self.slice_lookup(vec![of.match_protocol()], source),
             ));
         }

@@ -100,7 +100,7 @@ impl Plan<'_> {
             rule(
                 "Deliver it through the service interface, as if it had been sent to this host's own MAC \
                  address.",
-                "as if sent to this host",
+                "deliver as if sent to this host's MAC",
                 vec![
                     Statement::Compare(Expr::Protocol, Op::Eq, protocol),
                     Statement::SetMac(Field::EtherDaddr, self.wanted.interface_mac),
@@ -144,7 +144,7 @@ impl Plan<'_> {
                 DELIVERED,
                 "Table inet accepts it only if conntrack knows the connection. A reset would break one on \
                  another host.",
-                "not opening: must be known here",
+                "not a SYN: conntrack must know the connection",
                 vec![midway, Statement::SetMark(self.conntrack_check_mark())],
             )
         };
@@ -168,7 +168,7 @@ impl Plan<'_> {
             Self::match_mid_flow(service).zip(ports).map(move |(midway, port)| {
                 rule(
                     "Connections that are known to be on another host.",
-                    "not opening, lives elsewhere",
+                    "not a SYN, and another host has the connection",
                     vec![
                         midway,
                         Statement::In(Expr::FieldPair(client, port), set.clone()),
@@ -206,7 +206,7 @@ impl Plan<'_> {
                 to,
                 "Accepted only if conntrack knows the connection. A SYN belongs to the new owner, but \
                  conntrack must see it to forget a closed connection from the same port.",
-                "must be known here",
+                "conntrack must know the connection",
                 vec![
                     Statement::Compare(Expr::L4Proto, Op::Eq, TCP),
                     Statement::SetMark(self.conntrack_check_mark()),
@@ -217,7 +217,7 @@ impl Plan<'_> {
             accepted(
                 to,
                 "The same for UDP sessions.",
-                "must be known here",
+                "conntrack must know the connection",
                 vec![session, Statement::SetMark(self.conntrack_check_mark())],
             )
         }));
@@ -233,7 +233,7 @@ impl Plan<'_> {
             rules.push(accepted(
                 to,
                 "ICMP errors about such a connection.",
-                "must be about a known one",
+                "ICMP error: conntrack must know the connection",
                 vec![error, Statement::SetMark(self.conntrack_check_mark())],
             ));
         }
@@ -269,7 +269,7 @@ impl Plan<'_> {
             ),
             rule(
                 "The relayed copy arrived first.",
-                "a second copy",
+                "duplicate packet",
                 vec![Statement::In(Expr::Mark, ARRIVED_RELAYED.into()), Statement::Counter, drop()],
             ),
             remember(Statement::Update(ARRIVED_FLOODED.into(), Expr::Mark)),
@@ -332,7 +332,7 @@ impl Plan<'_> {
             vec![
                 rule(
                     "The direct copy arrived first.",
-                    "a second copy",
+                    "duplicate packet",
                     vec![Statement::In(Expr::Mark, ARRIVED_FLOODED.into()), Statement::Counter, drop()],
                 ),
                 rule(
@@ -440,7 +440,7 @@ impl Plan<'_> {
             ]);
             rules.push(rule(
                 "Send it from this host's MAC address to the new owner's.",
-                "the new owner decides",
+                "relay to the new owner",
                 which,
             ));
         };

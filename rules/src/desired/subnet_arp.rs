@@ -55,7 +55,7 @@ impl Plan<'_> {
                     Statement::SetRaw(SENDER, vip.into()),
                     accept(),
                 ];
-                rule(why, "ask from the VIP", statements)
+                rule(why, "send the ARP request from the VIP", statements)
             };
             [
                 rewrite(

@@ -61,7 +61,7 @@ impl Plan<'_> {
                 "Directly after conntrack, which has looked up the connection.",
                 vec![rule(
                     "Table netdev sets this mark only for slices that are moving.",
-                    "from a slice on the move",
+                    "marked during a handover",
                     vec![is_marked, goto(KNOWN)],
                 )],
             )
@@ -81,7 +81,7 @@ impl Plan<'_> {
         let session = |protocol| {
             rule(
                 "A session to which this host has replied.",
-                "a session that lives here",
+                "session on this host",
                 vec![protocol, Statement::CtEstablished, Statement::SetMark(0), accept()],
             )
         };
@@ -89,19 +89,19 @@ impl Plan<'_> {
             rule(
                 "A SYN belongs to the new owner. Conntrack has now forgotten any closed connection from the \
                  same port.",
-                "opened at the new owner",
+                "opened on the new owner",
                 vec![Statement::TcpSyn, Statement::Counter, drop()],
             ),
             rule(
                 "An established connection, or an ICMP error about one. A connection that is only half open \
                  here may be established on another host, and this host would reset it.",
-                "lives here",
+                "connection on this host",
                 vec![Statement::CtEstablished, Statement::Assured, Statement::SetMark(0), accept()],
             ),
             rule(
                 "This host opened the connection, as an FTP server does for a transfer, so no other host \
                  can have it.",
-                "begun here",
+                "connection opened on this host",
                 vec![Statement::CtEstablished, Statement::CtReply, Statement::SetMark(0), accept()],
             ),
         ];
@@ -109,7 +109,7 @@ impl Plan<'_> {
         known.push(rule(
             "The connection may be on another host. A packet that is dropped here leaves no conntrack \
              entry.",
-            "lives elsewhere, if anywhere",
+            "connection unknown on this host",
             vec![Statement::Counter, drop()],
         ));
         chain(KNOWN, "only what belongs to a connection here", "Packets of slices that are moving.", known)

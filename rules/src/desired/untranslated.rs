@@ -104,7 +104,7 @@ impl Plan<'_> {
             let mut statements = self.sent_by_server(&of);
             statements.push(Statement::In(Expr::ProtocolSourcePort, REPLY_PORTS.into()));
             statements.push(Statement::NoTrack);
-            rule("IPVS tracks its own connections.", "answers to IPVS", statements)
+            rule("IPVS tracks its own connections.", "replies for IPVS", statements)
         };
         self.versions().map(one).collect()
     }
@@ -115,7 +115,11 @@ impl Plan<'_> {
         let one = |of: IpVersion| {
             let mut statements = self.sent_by_server(&of);
             statements.extend([Statement::Counter, drop()]);
-            rule("Neither IPVS nor conntrack knows it.", "another host's", statements)
+            rule(
+                "Neither IPVS nor conntrack knows it.",
+                "reply of a connection unknown on this host",
+                statements,
+            )
         };
         Some(hooked(
             "untranslated",

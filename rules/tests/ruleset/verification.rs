@@ -80,7 +80,7 @@ fn verification_detects_each_kind_of_tampering() {
             (
                 "flush chain inet onemac connections".into(),
                 "table inet onemac, chain connections, rule 1".into(),
-                Some("meta mark 0x6f6e656d goto known comment \"from a slice on the move\""),
+                Some("meta mark 0x6f6e656d goto known comment \"marked during a handover\""),
                 None,
             ),
             (

@@ -288,7 +288,7 @@ fn asymmetric_routing_does_not_advertise_vip() -> Result<()> {
         host.netns().sysctl(&[("net.ipv4.conf.all.arp_announce", "0")])?;
         host.netns().ip("neigh flush all")?;
         let _ = host.netns().command("ping").args(["-c", "1", "-W", "1", "-I", &vip, "10.88.0.1"]).output();
-        Ok(!host.netns().run("nft", &["list", "chain", "arp", "onemac", "said"])?.contains("packets 0 "))
+        Ok(!host.netns().run("nft", &["list", "chain", "arp", "onemac", "arp_out"])?.contains("packets 0 "))
     })?;
     let said = tap.count(|f| frames::arp(&f.data).is_some_and(|arp| arp.sender == addr::VIP4));
     ensure!(said == 0, "{said} ARP packets in the shared address's name");
