@@ -273,6 +273,8 @@ pub enum Command {
         #[arg(long, value_name = "NAME")]
         service: Option<String>,
         /// Stay drained after a reboot, until `onemac resume`.
+        ///
+        /// The drained host records this next to its config file, by default in /etc/onemac/cluster.yaml.drain.json.
         #[arg(long)]
         persist: bool,
         /// Wait until the host has no connections left, showing progress.

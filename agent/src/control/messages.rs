@@ -10,7 +10,7 @@ pub use self::fault::{Problem, Subject, Warning};
 pub use self::standing::{CheckState, Exclusion};
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use onemac_core::delivery::PerVersion;
@@ -54,6 +54,11 @@ impl Status {
     /// Returns the cluster MAC as text, or the link mode if that address is not used on the network.
     pub fn describe_link(&self) -> String {
         if self.receivers.is_some() { "link relay".into() } else { format!("MAC {}", self.mac) }
+    }
+
+    /// Returns whether a heartbeat has arrived from any other host since the agent started.
+    pub fn has_seen_a_peer(&self) -> bool {
+        self.hosts.iter().any(|host| host.name != self.host && host.heard_ms.is_some())
     }
 
     /// Returns a host's share of the clients from 0 to 1, averaged over the services that are meant to have clients.
@@ -239,6 +244,9 @@ pub struct MovingSlice {
     pub connections: Option<u32>,
     /// Age of the oldest connection in seconds, or `None` if unknown.
     pub oldest_s: Option<u64>,
+    /// The clients of the oldest few connections, oldest first. They are not served over HTTP.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub clients: Vec<SocketAddr>,
     /// Seconds until the slice is closed, even if connections remain.
     pub closes_in_s: u64,
 }
@@ -336,6 +344,9 @@ pub struct Service {
     pub mode: String,
     /// The service's ports and protocols, such as `80/tcp` or `esp`. Empty for `default`.
     pub ports: Vec<String>,
+    /// The ports that the health checks test, if they leave some of the service's ports untested.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub checked_ports: Vec<u16>,
     /// The service's VIPs, if it does not use all of them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub vips: Vec<IpAddr>,

@@ -4,7 +4,7 @@
 mod stranded;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use onemac_config::ClusterConfig;
@@ -29,12 +29,42 @@ const FIRST: Duration = Duration::from_millis(50);
 const NEXT: Duration = Duration::from_secs(1);
 const PAUSE: u32 = 10;
 
-/// Summary of the live connections in one slice.
-#[derive(Clone, Copy, Debug, Default)]
+/// Number of connections whose clients are named to the operator.
+const NAMED_CONNECTIONS: usize = 3;
+
+/// Summary of the live connections in one or more slices.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LiveConnections {
     pub count: u32,
-    /// Age of the oldest connection, if the kernel reports it.
-    pub oldest: Option<Duration>,
+    /// The oldest few connections, oldest first: the age, if the kernel reports it, and the client.
+    oldest: Vec<(Option<Duration>, SocketAddr)>,
+}
+
+impl LiveConnections {
+    pub fn add(&mut self, age: Option<Duration>, client: SocketAddr) {
+        self.count += 1;
+        self.keep_if_oldest(age, client);
+    }
+
+    pub fn merge(&mut self, other: &Self) {
+        self.count += other.count;
+        other.oldest.iter().for_each(|(age, client)| self.keep_if_oldest(*age, *client));
+    }
+
+    pub fn oldest_age(&self) -> Option<Duration> {
+        self.oldest.first()?.0
+    }
+
+    /// Returns the clients of the oldest few connections.
+    pub fn clients(&self) -> Vec<SocketAddr> {
+        self.oldest.iter().map(|(_, client)| *client).collect()
+    }
+
+    fn keep_if_oldest(&mut self, age: Option<Duration>, client: SocketAddr) {
+        let position = self.oldest.partition_point(|other| *other > (age, client));
+        self.oldest.insert(position, (age, client));
+        self.oldest.truncate(NAMED_CONNECTIONS);
+    }
 }
 
 /// Live connections by service and slice.
@@ -153,6 +183,24 @@ impl ConntrackScanner {
     }
 }
 
+/// Deletes the conntrack entries of the TCP connections to the VIPs in these slices, which a stopping agent has given up.
+/// Their clients' resets go to other hosts, so the entries would stay for days and hold up every later stop and drain.
+/// The sockets are left open, because an idle client can still continue if its slice returns.
+pub fn forget_connections(context: &Context, slices: &BTreeSet<(String, u32)>) {
+    let (config, seed) = (&context.config, context.secrets.hash_seed());
+    let is_given_up = |c: &Connection| {
+        c.protocol == Protocol::Tcp
+            && config.vips.contains(&c.vip)
+            && !config.vips.contains(&c.client)
+            && slices.contains(&service_and_slice(config, seed, c))
+    };
+    if let Err(error) =
+        Rules::open().and_then(|mut rules| rules.delete_connections(&config.vips, &is_given_up))
+    {
+        tracing::warn!("{error}");
+    }
+}
+
 /// Main loop of the scanner thread. The socket is kept open between scans, because closing a netfilter socket makes the
 /// kernel finish cleaning up earlier transactions, which blocks new transactions for every process on the machine.
 fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSender<ScanResult>) {
@@ -217,8 +265,7 @@ fn living(
     let mut living = LiveConnectionsBySlice::new();
     for connection in connections.iter().filter(|c| c.is_live()) {
         let found = living.entry(place(connection)).or_default();
-        found.count += 1;
-        found.oldest = found.oldest.max(connection.age);
+        found.add(connection.age, SocketAddr::new(connection.client, connection.client_port));
     }
     living
 }
@@ -254,7 +301,7 @@ fn for_core(at: Time, living: &LiveConnectionsBySlice, node: &Node) -> Conntrack
         alive.entry(service.clone()).or_default().insert(*slice);
         if node.moving_slices().get(service).is_some_and(|slices| slices.contains_key(slice)) {
             left.connections += found.count;
-            let age = found.oldest.map_or(0, |age| age.as_secs());
+            let age = found.oldest_age().map_or(0, |age| age.as_secs());
             left.oldest_s = left.oldest_s.max(u32::try_from(age).unwrap_or(u32::MAX));
         }
     }
@@ -278,6 +325,21 @@ mod tests {
         ] {
             assert_eq!(is_from_outside(&[vip], &[vip, own].into(), (from, to)), is_client, "{from} to {to}");
         }
+    }
+
+    #[test]
+    fn keeps_the_clients_of_the_oldest_connections() {
+        let client = |age: u16| SocketAddr::from(([198, 51, 100, 7], age));
+        let [mut all, other] = [[5, 40, 1, 20], [2, 3, 30, 4]].map(|ages| {
+            let mut live = LiveConnections::default();
+            for age in ages {
+                live.add(Some(Duration::from_secs(age.into())), client(age));
+            }
+            live
+        });
+        all.merge(&other);
+        assert_eq!((all.count, all.oldest_age()), (8, Some(Duration::from_secs(40))));
+        assert_eq!(all.clients(), [40, 30, 20].map(client));
     }
 
     /// A scan that took one second is followed by a ten-second pause, even if the next scan is urgent.

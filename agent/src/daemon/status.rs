@@ -17,7 +17,7 @@ use onemac_decisions::core_config::check_service;
 
 use self::problems::departed_hosts;
 use super::checks::Checks;
-use super::conntrack_scan::ConntrackScanner;
+use super::conntrack_scan::{ConntrackScanner, LiveConnections};
 use super::context::Context;
 use super::housekeeping::Housekeeping;
 use super::leaving::quorum_loss_warning;
@@ -196,6 +196,7 @@ impl Snapshot<'_> {
             name: s.name.clone(),
             mode: self.mode(&s.name).into(),
             ports: written.map(standing::ports).unwrap_or_default(),
+            checked_ports: written.map(standing::checked_ports).unwrap_or_default(),
             vips: written.map(|service| service.vips.clone()).unwrap_or_default(),
             incidental: overview::is_incidental(&self.context.config, &s.name),
             owned: s.owned,
@@ -236,12 +237,13 @@ impl Snapshot<'_> {
         slices
             .map(|(service, slice, since)| {
                 let living = self.scanner.living.as_ref();
-                let found = living.map(|l| l.get(&(service.clone(), slice)).copied().unwrap_or_default());
+                let found = living.map(|l| l.get(&(service.clone(), slice)).cloned().unwrap_or_default());
                 MovingSlice {
                     service: service.clone(),
                     slice,
-                    connections: found.map(|f| f.count),
-                    oldest_s: found.and_then(|f| f.oldest).map(|age| age.as_secs()),
+                    connections: found.as_ref().map(|f| f.count),
+                    oldest_s: found.as_ref().and_then(LiveConnections::oldest_age).map(|age| age.as_secs()),
+                    clients: found.map(|f| f.clients()).unwrap_or_default(),
                     closes_in_s: drain.saturating_sub(self.now.since(since)).as_secs(),
                 }
             })

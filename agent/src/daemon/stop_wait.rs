@@ -1,23 +1,41 @@
 //! Tells the operator what a leaving agent is waiting for, for how long, and how to end the wait.
 
+use std::collections::BTreeSet;
 use std::fmt;
+use std::mem::discriminant;
 use std::time::Duration;
 
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 
+use super::conntrack_scan::LiveConnections;
 use crate::config::instance::names;
 use crate::config::setup;
-use crate::util::names::{format_age, pluralize};
+use crate::util::names::{format_age, format_clients, pluralize};
 
 /// Minimum interval between log lines about the same wait. It grows during a long wait.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest time that the core waits for a successor, in multiples of the expiry time.
 const HANDOVER_EXPIRIES: u32 = 3;
 
+/// The connections of clients that have moved to other hosts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OpenConnections {
+    pub summary: LiveConnections,
+    /// The slices that they are in, each with its service.
+    pub slices: BTreeSet<(String, u32)>,
+}
+
+impl fmt::Display for OpenConnections {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let count = self.summary.count;
+        write!(f, "{}{}", pluralize(count, "open connection"), format_clients(&self.summary.clients(), count))
+    }
+}
+
 /// The reason why a leaving agent has not exited yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StopWait {
     reason: Reason,
     /// Longest time that the wait can still take.
@@ -25,10 +43,10 @@ pub struct StopWait {
     remedy: Remedy,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Reason {
     Handover,
-    Connections(u32),
+    Connections(OpenConnections),
     Relaying,
 }
 
@@ -42,12 +60,11 @@ enum Remedy {
 }
 
 impl StopWait {
-    /// Returns what the agent is waiting for, or `None` if it is not leaving. `connections` is the number that are
-    /// still open.
+    /// Returns what the agent is waiting for, or `None` if it is not leaving.
     pub fn current(
         now: Time,
         agent: &Agent,
-        connections: u32,
+        connections: OpenConnections,
         is_relaying: bool,
         has_systemd: bool,
     ) -> Option<Self> {
@@ -58,10 +75,10 @@ impl StopWait {
         let moved_at = agent.moving_slices().values().flat_map(|slices| slices.values()).max();
         let drained_by = *moved_at.unwrap_or(&now) + config.timing.drain_timeout;
         let limit = agent.stop_deadline().map_or(drained_by, |deadline| deadline.min(drained_by)).since(now);
-        let (reason, limit) = match connections {
+        let (reason, limit) = match connections.summary.count {
             _ if is_relaying => (Reason::Relaying, limit),
             0 => (Reason::Handover, setup::timing(config).expiry() * HANDOVER_EXPIRIES),
-            count => (Reason::Connections(count), limit),
+            _ => (Reason::Connections(connections), limit),
         };
         let remedy = match agent.stop_deadline() {
             None => Remedy::Stop(config.timing.stop_timeout()),
@@ -75,9 +92,9 @@ impl StopWait {
 impl fmt::Display for StopWait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "waiting up to {} for ", format_age((self.limit.as_millis() as u64).div_ceil(1000)))?;
-        match self.reason {
+        match &self.reason {
             Reason::Handover => f.write_str("another host to take over this host's clients"),
-            Reason::Connections(count) => write!(f, "{} to close", pluralize(count, "open connection")),
+            Reason::Connections(open) => write!(f, "{open} to close"),
             Reason::Relaying => f.write_str("the router to stop sending VIP traffic to this host"),
         }?;
         match self.remedy {
@@ -105,27 +122,26 @@ impl WaitLog {
         }
     }
 
-    /// Logs the connections that the agent has stopped waiting for. Call this when it exits.
-    pub fn finish(&mut self, now: Time, agent: &Agent) {
+    /// Returns the connections that the agent has stopped waiting for, and logs them unless the operator has interrupted
+    /// the wait. Call this when the agent exits.
+    pub fn finish(&mut self, now: Time, agent: &Agent, is_interrupted: bool) -> Option<OpenConnections> {
         let is_cut_short = agent.stop_deadline().is_some_and(|deadline| now >= deadline);
-        if let Some((began, _, StopWait { reason: Reason::Connections(count), .. })) = self.last.take()
-            && is_cut_short
-        {
-            tracing::info!(
-                "gave up {} after {}; `timing.stop_timeout` sets this limit",
-                pluralize(count, "open connection"),
-                format_age(now.since(began).as_secs() + 1)
-            );
+        let (began, _, wait) = self.last.take().filter(|_| is_cut_short)?;
+        let Reason::Connections(open) = wait.reason else { return None };
+        if !is_interrupted {
+            let waited = format_age(now.since(began).as_secs() + 1);
+            tracing::info!("gave up {open} after {waited}; `timing.stop_timeout` sets this limit");
         }
+        Some(open)
     }
 
     fn due(&mut self, now: Time, wait: Option<StopWait>) -> Option<StopWait> {
         let (before, wait) = (self.last.take(), wait?);
-        let (began, logged, previous) = before.unwrap_or((now, now, wait));
-        let is_new = before.is_none()
-            || std::mem::discriminant(&previous.reason) != std::mem::discriminant(&wait.reason);
+        let (began, logged, previous) =
+            before.map_or((now, now, None), |(began, logged, it)| (began, logged, Some(it)));
+        let is_new = previous.is_none_or(|it| discriminant(&it.reason) != discriminant(&wait.reason));
         let is_due = is_new || now.since(logged) >= LOG_INTERVAL.max(logged.since(began) / 2);
-        self.last = Some((began, if is_due { now } else { logged }, wait));
+        self.last = Some((began, if is_due { now } else { logged }, wait.clone()));
         is_due.then_some(wait)
     }
 }
@@ -134,6 +150,15 @@ impl WaitLog {
 mod tests {
     use super::*;
 
+    fn connections(count: u16) -> Reason {
+        let mut open = OpenConnections::default();
+        for port in 4000..4000 + count {
+            open.summary
+                .add(Some(Duration::from_secs((5000 - port).into())), ([198, 51, 100, 7], port).into());
+        }
+        Reason::Connections(open)
+    }
+
     fn wait(reason: Reason) -> StopWait {
         StopWait { reason, limit: Duration::from_millis(28_100), remedy: Remedy::SystemctlKill }
     }
@@ -141,8 +166,14 @@ mod tests {
     #[test]
     fn names_the_reason_the_limit_and_the_way_out() {
         assert_eq!(
-            wait(Reason::Connections(1)).to_string(),
-            "waiting up to 29 s for 1 open connection to close; to stop now, run `systemctl kill onemac`"
+            wait(connections(1)).to_string(),
+            "waiting up to 29 s for 1 open connection (from 198.51.100.7:4000) to close; to stop now, run `systemctl kill \
+             onemac`"
+        );
+        let many = wait(connections(5)).to_string();
+        assert!(
+            many.contains("(from 198.51.100.7:4000, 198.51.100.7:4001, 198.51.100.7:4002 and 2 more)"),
+            "{many}"
         );
     }
 
@@ -151,8 +182,7 @@ mod tests {
         let mut log = WaitLog::default();
         let mut is_logged =
             |seconds: u64, reason| log.due(Time::from_millis(seconds * 1000), Some(wait(reason))).is_some();
-        let logged: Vec<u64> =
-            (0..100).filter(|s| is_logged(*s, Reason::Connections(100 - *s as u32))).collect();
+        let logged: Vec<u64> = (0..100).filter(|s| is_logged(*s, connections(100 - *s as u16))).collect();
         assert_eq!(logged, [0, 10, 20, 30, 45, 68]);
         assert!(is_logged(100, Reason::Relaying), "a new reason is logged at once");
     }

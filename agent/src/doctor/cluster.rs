@@ -2,6 +2,7 @@
 
 use super::Report;
 use crate::control::messages::{Status, version_text};
+use crate::observe::conditions::switch_to_relay_mode;
 use crate::observe::summary::group_warnings;
 
 pub fn check(report: &mut Report, status: &Status) {
@@ -32,6 +33,17 @@ pub fn check(report: &mut Report, status: &Status) {
     }
     for note in &status.notes {
         report.note(&*note.what, "reported by the agent", &*note.advice);
+    }
+    if status.receivers.is_none() && !status.has_seen_a_peer() {
+        report.note(
+            "whether the network delivers VIP traffic to this host is untested until a second host runs",
+            "only another host's probes can test that; on a network that does not flood, no client gets a reply",
+            format!(
+                "start the agent on another host; if clients get no reply, use `link: relay`: {}, and also on hosts \
+                 that join later",
+                switch_to_relay_mode(&program.config)
+            ),
+        );
     }
     if status.view.agreed {
         report.good(

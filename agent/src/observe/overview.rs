@@ -9,6 +9,7 @@ use onemac_config::{ClusterConfig, Mode};
 pub use self::verdict::{Level, Verdict};
 use crate::config::setup::DEFAULT_SERVICE;
 use crate::control::messages::{CheckState, Exclusion, Host, Service, Status};
+use crate::observe::conditions::codes::{Code, network};
 use crate::util::names::{format_age, join_with_and, pluralize};
 
 /// What a host is doing for a service. When a host has several roles, the first in this order describes it best.
@@ -18,6 +19,8 @@ pub enum Role {
     Standby,
     /// The host is running, but a fault keeps clients away from it.
     OutOfService,
+    /// The local host's interface has no carrier.
+    NoCarrier,
     Joining,
     Drained,
     WeightZero,
@@ -26,6 +29,8 @@ pub enum Role {
     /// The host sends heartbeats, but reports that it has lost its network.
     Isolated,
     Down,
+    /// No heartbeats arrive from the host, but the fault may be that of the local host.
+    Unreachable,
     NeverSeen,
     /// The configuration gives the host no service, as for a witness.
     Unused,
@@ -37,6 +42,7 @@ impl fmt::Display for Role {
             Self::Active => "active",
             Self::Standby => "standby",
             Self::OutOfService => "out of service",
+            Self::NoCarrier => "no carrier",
             Self::Joining => "joining",
             Self::Drained => "drained",
             Self::WeightZero => "weight 0",
@@ -44,6 +50,7 @@ impl fmt::Display for Role {
             Self::Stopped => "stopped",
             Self::Isolated => "isolated",
             Self::Down => "down",
+            Self::Unreachable => "unreachable",
             Self::NeverSeen => "never seen",
             Self::Unused => "no services",
         })
@@ -122,15 +129,27 @@ impl Standing {
 
 /// Returns the role of a host that is not a serving member of the cluster.
 fn presence(status: &Status, host: &Host) -> Option<Role> {
+    let is_local_fault =
+        |code: &Code| host.name == status.host && status.warnings.iter().any(|it| it.code == code.id);
     match host.state.as_str() {
         "gone" if host.heard_ms.is_some_and(|ms| ms < status.expiry_ms) => Some(Role::Isolated),
+        "gone" if sees_no_active_host(status) => Some(Role::Unreachable),
         "gone" => Some(Role::Down),
         "unknown" => Some(Role::NeverSeen),
         "left" => Some(Role::Stopped),
         "leaving" => Some(Role::Leaving),
+        "joining" if is_local_fault(&network::NO_CARRIER) => Some(Role::NoCarrier),
+        "joining" if is_local_fault(&network::NOTHING_RECEIVED) => Some(Role::Isolated),
         "joining" => Some(Role::Joining),
         _ => None,
     }
+}
+
+/// Returns whether the local host is outside the cluster and knows of no host that serves. It then cannot tell whether a
+/// silent host has failed.
+fn sees_no_active_host(status: &Status) -> bool {
+    status.state == "joining"
+        && status.services.iter().all(|service| active_hosts(status, service).is_empty())
 }
 
 /// Returns the role that describes a host across all services.
@@ -198,37 +217,45 @@ pub fn local_activity(status: &Status) -> String {
     let Some(me) = me.filter(|_| status.state == "serving") else {
         return match status.state.as_str() {
             "draining" => "drained".into(),
-            "joining" => "joining, not serving clients".into(),
+            "joining" => {
+                format!(
+                    "not serving clients ({})",
+                    me.and_then(|me| presence(status, me)).unwrap_or(Role::Joining)
+                )
+            }
             "serving" => "serving (removed from the configuration)".into(),
             state => state.into(),
         };
     };
     let standings =
         main_services(status).filter_map(|service| Some((service, Standing::of(status, service, me)?)));
-    let duties = standings.filter(|(_, it)| matches!(it.role, Role::Active | Role::Standby));
-    let duties = group_by(
-        duties.map(|(service, it)| ((it.role, service.mode == "single", it.percent), &*service.name)),
-    );
-    let phrase = |((role, is_single, percent), services): &((Role, bool, u32), Vec<&str>)| {
-        let of = if status.services.len() == 1 {
-            String::new()
-        } else {
-            format!(" for {}", join_with_and(services))
-        };
-        match role {
-            Role::Standby => format!("as a standby{of}"),
-            _ if *is_single => format!("as the active host{of}"),
-            _ => format!("{percent} % of {}", clients_of(services, status.services.len())),
+    let (mut active, mut standby) = (Vec::new(), Vec::new());
+    for (service, standing) in standings {
+        match standing.role {
+            Role::Active => active.push(((service.mode == "single", standing.percent), &*service.name)),
+            Role::Standby => standby.push(&*service.name),
+            _ => {}
         }
+    }
+    let for_services = |services: &[&str]| match status.services.len() {
+        1 => String::new(),
+        _ => format!(" for {}", join_with_and(services)),
     };
-    match &duties[..] {
-        [] => format!("serving no clients ({})", host_role(status, me)),
-        [_] | [_, _] => format!("serving {}", duties.iter().map(phrase).collect::<Vec<_>>().join(", and ")),
-        _ => {
-            let count: usize =
-                duties.iter().filter(|((role, ..), _)| *role == Role::Active).map(|(_, it)| it.len()).sum();
-            format!("serving clients of {}", pluralize(count as u64, "service"))
-        }
+    let phrase = |((is_single, percent), services): &((bool, u32), Vec<&str>)| match is_single {
+        true => format!("as the active host{}", for_services(services)),
+        false => format!("{percent} % of {}", clients_of(services, status.services.len())),
+    };
+    let count = active.len();
+    let duties = group_by(active);
+    let serving = match &duties[..] {
+        [] => "no clients".into(),
+        [_] | [_, _] => duties.iter().map(phrase).collect::<Vec<_>>().join(", and "),
+        _ => format!("clients of {}", pluralize(count as u64, "service")),
+    };
+    match (&duties[..], &standby[..]) {
+        ([], []) => format!("serving {serving} ({})", host_role(status, me)),
+        (_, []) => format!("serving {serving}"),
+        _ => format!("serving {serving} (standby{})", for_services(&standby)),
     }
 }
 

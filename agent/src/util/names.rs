@@ -12,6 +12,16 @@ pub fn join_abbreviated(names: &[impl AsRef<str>]) -> String {
     }
 }
 
+/// Names the clients of some of `total` connections, as in " (from 192.0.2.7:4000 and 2 more)".
+pub fn format_clients(clients: &[std::net::SocketAddr], total: u32) -> String {
+    let names: Vec<String> = clients.iter().map(ToString::to_string).collect();
+    match (total as usize).saturating_sub(names.len()) {
+        _ if names.is_empty() => String::new(),
+        0 => format!(" (from {})", names.join(", ")),
+        more => format!(" (from {} and {more} more)", names.join(", ")),
+    }
+}
+
 /// Returns a count with its noun, such as "1 slice" or "2 slices".
 pub fn pluralize(count: impl Into<u64>, noun: &str) -> String {
     let count = count.into();

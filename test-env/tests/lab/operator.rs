@@ -240,8 +240,9 @@ fn drain_wait_shows_progress_and_leave_can_be_cancelled() -> Result<()> {
         .stdout(Stdio::piped())
         .spawn()?;
     let mut lines = BufReader::new(waiting.stdout.take().context("no pipe")?).lines();
-    let told = lines.by_ref().map_while(Result::ok).find(|line| line.starts_with("1 connection left"));
-    ensure!(told.is_some(), "it did not tell what is left");
+    let expected = format!("1 connection left (from {})", stream.local_addr()?);
+    let progress = lines.by_ref().map_while(Result::ok).find(|line| line.starts_with("1 connection left"));
+    ensure!(progress.as_ref().is_some_and(|line| line.starts_with(&expected)), "{progress:?}");
     ensure!(row(&host.status()?, &name)?["connections"] == 1, "{}", host.status()?);
     let status = host.status()?;
     ensure!(

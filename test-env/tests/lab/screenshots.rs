@@ -64,7 +64,7 @@ impl<'a> Screenshots<'a> {
 
     fn expect_healthy(&mut self) -> Result<()> {
         self.lab.wait_settled()?;
-        let words = ["OK: clients are assigned to h1, h2 and h3", "h2 ● active", "default"];
+        let words = ["OK: clients go to h1, h2 and h3", "h2 ● active", "default"];
         self.show("healthy", &[], &words, &["no warnings", "h2 active"])
     }
 }
@@ -121,7 +121,7 @@ fn top_and_status_page_show_cluster_state() -> Result<()> {
     pictures.show(
         "one dead",
         &["h2 is down: no heartbeat for"],
-        &["WARNING: clients are assigned to h1 and h3", "h2 ✕ down"],
+        &["WARNING: clients go to h1 and h3", "h2 ✕ down"],
         &["h2 down"],
     )?;
     second.power_on()?;

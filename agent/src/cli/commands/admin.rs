@@ -1,5 +1,7 @@
 //! Commands that change state: drain, resume, weight, reload and restart.
 
+use std::cmp::Reverse;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -9,7 +11,7 @@ use super::progress::Progress;
 use crate::control::client;
 use crate::control::messages::{AdminCommand, CommandRequest, CommandResponse, MovingSlice};
 use crate::util::error::{Failure, Result};
-use crate::util::names::{format_age, pluralize};
+use crate::util::names::{format_age, format_clients, pluralize};
 use crate::util::runtime::runtime;
 
 /// Interval between polls of the agent.
@@ -20,6 +22,9 @@ const ACTIVATION_POLL: Duration = Duration::from_millis(50);
 
 /// Maximum time to wait for a restarted agent to respond.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Number of connections whose clients are named during a wait.
+const NAMED_CONNECTIONS: usize = 3;
 
 /// The first protocol version whose agents can keep a drain across a reboot.
 const PERSISTENT_DRAIN_PROTOCOL: u8 = 10;
@@ -54,8 +59,9 @@ pub fn drain(
         false => AdminCommand::Drain { service: service.clone() },
     };
     post(run_dir, "/order", &CommandRequest { host: host.clone(), command })?;
-    if persist {
-        println!("the drain lasts until `onemac resume`, even across a reboot");
+    match persist {
+        true => println!("the drain lasts until `onemac resume`, even across a reboot"),
+        false => println!("a drain ends when the host reboots, unless you use `onemac drain --persist`"),
     }
     if wait {
         wait_until_empty(run_dir, host, service.as_deref())?;
@@ -178,7 +184,7 @@ fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>)
             0 if service.is_some() || row.connections == 0 => {
                 format!("waiting for the connections on {name} to close")
             }
-            0 => describe_wait(row.connections, row.oldest_s.into(), None),
+            0 => describe_wait(row.connections, row.oldest_s.into(), &[], None),
             _ => format!("waiting for other hosts to take over the clients of {name}"),
         };
         progress.update(text);
@@ -193,18 +199,23 @@ fn describe_local_connections(moving: &[MovingSlice]) -> String {
         0 => "no connections left; finishing the handover".into(),
         count => {
             let oldest_s = open().filter_map(|slice| slice.oldest_s).max().unwrap_or(0);
-            describe_wait(count, oldest_s, open().map(|slice| slice.closes_in_s).max())
+            let mut by_age: Vec<&MovingSlice> = open().collect();
+            by_age.sort_by_key(|slice| Reverse(slice.oldest_s));
+            let clients = by_age.iter().flat_map(|slice| slice.clients.iter().copied());
+            let clients: Vec<SocketAddr> = clients.take(NAMED_CONNECTIONS).collect();
+            describe_wait(count, oldest_s, &clients, open().map(|slice| slice.closes_in_s).max())
         }
     }
 }
 
 /// Formats a line such as `3 connections left, oldest 4 min; waiting up to 9 min`. An age of 0 means unknown.
-fn describe_wait(connections: u32, oldest_s: u64, limit_s: Option<u64>) -> String {
+fn describe_wait(connections: u32, oldest_s: u64, clients: &[SocketAddr], limit_s: Option<u64>) -> String {
     let oldest = if oldest_s > 0 { format!(", oldest {}", format_age(oldest_s)) } else { String::new() };
     // Whole minutes keep the line from changing every second, which would flood a log.
     let limit =
         limit_s.map_or("`drain_timeout`".into(), |seconds| format!("{} min", seconds.div_ceil(60).max(1)));
-    format!("{} left{oldest}; waiting up to {limit}", pluralize(connections, "connection"))
+    let clients = format_clients(clients, connections);
+    format!("{} left{clients}{oldest}; waiting up to {limit}", pluralize(connections, "connection"))
 }
 
 #[cfg(test)]
@@ -213,15 +224,19 @@ mod tests {
 
     #[test]
     fn sums_up_the_remaining_connections() {
-        let moving = |slice, connections, oldest_s| MovingSlice {
+        let moving = |slice, connections, oldest_s: Option<u64>| MovingSlice {
             service: "default".into(),
             slice,
             connections,
             oldest_s,
+            clients: Vec::from_iter(oldest_s.map(|_| ([198, 51, 100, 7], 4000).into())),
             closes_in_s: 290,
         };
         let few = [moving(17, Some(3), Some(250)), moving(18, Some(0), None), moving(19, Some(1), None)];
-        assert_eq!(describe_local_connections(&few), "4 connections left, oldest 4 min; waiting up to 5 min");
+        assert_eq!(
+            describe_local_connections(&few),
+            "4 connections left (from 198.51.100.7:4000 and 3 more), oldest 4 min; waiting up to 5 min"
+        );
         assert_eq!(describe_local_connections(&[moving(1, None, None)]), "counting the open connections");
     }
 }

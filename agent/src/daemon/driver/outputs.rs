@@ -7,7 +7,8 @@ use onemac_decisions::agent::Output;
 
 use super::Driver;
 use super::activation::Ordered;
-use crate::daemon::stop_wait::StopWait;
+use crate::daemon::conntrack_scan::forget_connections;
+use crate::daemon::stop_wait::{OpenConnections, StopWait};
 use crate::daemon::{run_files, slice_states};
 use crate::gossip::peer_message::PeerMessage;
 use crate::observe::conditions::ClientFault;
@@ -140,16 +141,16 @@ impl Driver {
         StopWait::current(now, &self.agent, self.open_connections(), is_relaying, has_systemd)
     }
 
-    /// Counts the connections of clients that have moved to other hosts, as of the last conntrack scan.
-    fn open_connections(&self) -> u32 {
-        let moving = self.agent.moving_slices();
-        let found = self.connections.scanner.living.iter().flatten();
-        found
-            .filter(|((service, slice), _)| {
-                moving.get(service).is_some_and(|slices| slices.contains_key(slice))
-            })
-            .map(|(_, connections)| connections.count)
-            .sum()
+    /// Returns the connections of clients that have moved to other hosts, as of the last conntrack scan.
+    fn open_connections(&self) -> OpenConnections {
+        let (moving, mut open) = (self.agent.moving_slices(), OpenConnections::default());
+        for ((service, slice), connections) in self.connections.scanner.living.iter().flatten() {
+            if moving.get(service).is_some_and(|slices| slices.contains_key(slice)) {
+                open.summary.merge(connections);
+                open.slices.insert((service.clone(), *slice));
+            }
+        }
+        open
     }
 
     /// Returns whether the agent has left the cluster, or must exit before systemd kills it.
@@ -164,8 +165,9 @@ impl Driver {
         }
         let is_forced = self.requests.exit_by.is_some_and(|deadline| now >= deadline);
         let has_left = state == HostState::Left && !self.activation.is_installing();
-        if has_left && self.requests.exit_by.is_none() {
-            self.housekeeping.wait_log.finish(now, &self.agent);
+        let is_interrupted = self.requests.exit_by.is_some();
+        if has_left && let Some(open) = self.housekeeping.wait_log.finish(now, &self.agent, is_interrupted) {
+            forget_connections(&self.context, &open.slices);
         }
         is_late || is_forced || has_left
     }

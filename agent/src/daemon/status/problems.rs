@@ -55,6 +55,10 @@ impl Detector<'_> {
         self.peers().filter(|host| matches(host)).map(|host| host.name.clone()).collect()
     }
 
+    fn gossip_port(&self) -> u16 {
+        self.snapshot.context.host.gossip.port()
+    }
+
     fn is_serving(&self) -> bool {
         self.core.state == HostState::Serving
     }

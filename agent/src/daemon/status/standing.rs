@@ -1,8 +1,8 @@
 //! Describes the state of each service on each host for the status.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use onemac_config::{Keyword, PortRange, Service};
+use onemac_config::{Check, CheckKind, Keyword, PortRange, Service};
 use onemac_core::node::HostStatus;
 use onemac_core::service::Ineligible;
 use onemac_core::slices::SliceSet;
@@ -22,6 +22,18 @@ pub fn ports(service: &Service) -> Vec<String> {
         false => format!("{first}-{last}/{protocols}"),
     };
     service.ports.iter().map(range).chain(service.portless.iter().map(ToString::to_string)).collect()
+}
+
+/// Returns the ports that a service's checks test, if they leave some of its ports untested. What a command tests is
+/// unknown.
+pub fn checked_ports(service: &Service) -> Vec<u16> {
+    let port = |check: &Check| match check.kind {
+        CheckKind::Exec { .. } => None,
+        _ => check.port.or(service.probe_port(None)),
+    };
+    let checked: BTreeSet<u16> = service.check.iter().map(port).collect::<Option<_>>().unwrap_or_default();
+    let mut ports = service.ports.iter().flat_map(|range| range.first..=range.last);
+    if ports.all(|port| checked.contains(&port)) { Vec::new() } else { Vec::from_iter(checked) }
 }
 
 impl Snapshot<'_> {
@@ -141,5 +153,27 @@ fn exclusion(ineligible: Ineligible) -> Exclusion {
         Ineligible::HeldDown => Exclusion::HeldDown,
         Ineligible::Standby => Exclusion::Standby,
         Ineligible::LinkedService => Exclusion::LinkedService,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checked_ports_are_listed_only_if_some_port_is_untested() {
+        let checked = |ports: &str, check: &str| {
+            let text = format!(
+                "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\n\
+                 hosts: [{{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }}]\n\
+                 services: [{{ name: web, ports: [{ports}], check: {check} }}]\n"
+            );
+            checked_ports(&onemac_config::parse("a.yaml", &text).unwrap().services[0])
+        };
+        assert_eq!(checked("80, 443", "{ type: http }"), [80]);
+        assert_eq!(checked("443", "{ type: http, port: 8080 }"), [8080]);
+        assert!(checked("80", "{ type: http }").is_empty());
+        assert!(checked("80, 443", "[{ type: http }, { type: tcp, port: 443 }]").is_empty());
+        assert!(checked("80, 443", "[{ type: http }, { type: exec, command: [/bin/true] }]").is_empty());
     }
 }

@@ -42,6 +42,7 @@ pub use self::kernel::KernelFault;
 pub use self::local::{LocalFault, RecordingFailure};
 pub use self::peer::ReportedFault;
 pub use self::probe::ProbeFault;
+pub use self::probe::relay::switch_to_relay_mode;
 pub use self::rotation::RotationStage;
 pub use self::server::ServerFault;
 pub use self::slot::Slot;
@@ -64,7 +65,7 @@ pub enum Condition {
     /// explains that.
     HostLeft { host: String, absent_s: u64, is_overdue: bool },
     /// No heartbeat has ever arrived from these peers.
-    NeverSeen { hosts: Vec<String> },
+    NeverSeen { hosts: Vec<String>, gossip_port: u16 },
     /// These peers are up but have not finished joining.
     Joining { hosts: Vec<String> },
     /// These peers acknowledge heartbeats too slowly. Each is listed with its delay in milliseconds.
@@ -80,7 +81,13 @@ pub enum Condition {
     /// Datagrams from these peers fail authentication.
     SecretMismatch { hosts: Vec<String> },
     /// Gossip datagrams were rejected recently.
-    RejectedDatagrams { forged: u64, replayed: u64, unknown: u64, last_sender: Option<String> },
+    RejectedDatagrams {
+        forged: u64,
+        replayed: u64,
+        unknown: u64,
+        last_sender: Option<String>,
+        gossip_port: u16,
+    },
     /// Authenticated messages could not be decoded recently.
     UndecodableMessages { count: u64 },
     /// These peers run with a configuration that differs in `keys`.

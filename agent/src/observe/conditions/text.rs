@@ -87,9 +87,11 @@ impl Condition {
                 ),
             ),
             Self::ConfigFileChanged { file, change } => file_change_text(file, change),
-            Self::NeverSeen { hosts } => Text::new(
+            Self::NeverSeen { hosts, gossip_port } => Text::new(
                 format!("no heartbeat has been received from {} since this agent started", hosts.join(", ")),
-                "start the agent there, or check for a firewall that blocks the gossip port",
+                format!(
+                    "start the agent there, or check for a firewall that blocks UDP port {gossip_port} between the hosts"
+                ),
             ),
             Self::Joining { hosts } => Text::new(
                 format!("{} still joining the cluster and not serving clients yet", hosts_with_verb(hosts)),
@@ -143,7 +145,7 @@ impl Condition {
                 "find out which host has the outdated secret, which may be this one; copy the current secret file to it, \
                  then run `systemctl restart onemac` there",
             ),
-            Self::RejectedDatagrams { forged, replayed, unknown, last_sender } => Text::new(
+            Self::RejectedDatagrams { forged, replayed, unknown, last_sender, gossip_port } => Text::new(
                 format!(
                     "this host has rejected gossip datagrams: {forged} failed authentication, {replayed} were replayed and \
                      {unknown} came from unknown addresses{}",
@@ -152,8 +154,10 @@ impl Condition {
                         .map(|address| format!(" (most recently {address})"))
                         .unwrap_or_default()
                 ),
-                "check whether a foreign host is sending to the gossip port, or a cluster host is sending from an address \
-                 other than its `gossip` address",
+                format!(
+                    "check whether a foreign host is sending to UDP port {gossip_port}, or a cluster host is sending from an \
+                     address other than its `gossip` address"
+                ),
             ),
             Self::UndecodableMessages { count } => Text::new(
                 format!("this host could not decode {count} authenticated messages from other hosts"),

@@ -209,7 +209,12 @@ fn row(s: &Status, i: usize, h: &Host) -> String {
         Role::Standby | Role::WeightZero | Role::Unused => "○",
         Role::Drained | Role::Leaving | Role::Stopped => "▼",
         Role::Joining => "▲",
-        Role::OutOfService | Role::Isolated | Role::Down | Role::NeverSeen => "✕",
+        Role::OutOfService
+        | Role::NoCarrier
+        | Role::Isolated
+        | Role::Down
+        | Role::Unreachable
+        | Role::NeverSeen => "✕",
     };
     let heard = match h.heard_ms {
         _ if h.name == s.host => "this host".into(),

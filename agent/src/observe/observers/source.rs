@@ -45,7 +45,11 @@ impl AgentCache {
         let copies = Arc::clone(&self.0);
         finish(async move {
             let mut counters = copies.counters.lock().await;
-            let complete = |status: &mut Status| status.counters.packets = counters.read();
+            let complete = |status: &mut Status| {
+                status.counters.packets = counters.read();
+                // Anyone who can reach the metrics port can read this status.
+                status.moving.iter_mut().for_each(|slice| slice.clients.clear());
+            };
             cached_query(&copies.run_dir, &copies.status, "/status", complete).await
         })
         .await

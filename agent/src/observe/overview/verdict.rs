@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Role, Standing, active_hosts, group_by, host_role, main_services};
+use super::{Role, Standing, active_hosts, group_by, host_role, main_services, sees_no_active_host};
 use crate::config::setup::DEFAULT_SERVICE;
 use crate::control::messages::{CheckState, Host, Service, Status, Warning};
 use crate::observe::conditions::codes::{Code, cluster, config, host, network, service};
@@ -75,8 +75,7 @@ impl Verdict {
 fn cut_off(status: &Status) -> Option<(Level, String)> {
     let is_unseen = |host: &&Host| !host.alive && host.state != "left";
     let unseen: Vec<&str> = status.hosts.iter().filter(is_unseen).map(|host| host.name.as_str()).collect();
-    let is_served = status.services.iter().any(|service| !active_hosts(status, service).is_empty());
-    (status.state == "joining" && !is_served && !unseen.is_empty()).then(|| {
+    (sees_no_active_host(status) && !unseen.is_empty()).then(|| {
         let (me, unseen) = (&status.host, join_with_and(&unseen));
         (Level::Unknown, format!("{me} is not serving clients, and cannot tell whether {unseen} can"))
     })
@@ -134,16 +133,19 @@ fn in_service(status: &Status) -> (Level, String) {
     if let Some(doubt) = status.warnings.iter().find(|warning| !is_harmless(warning)) {
         return (
             Level::Warning,
-            format!("{}, but some may be failing: {}", assignment(status, false), title(doubt)),
+            format!("{}, but some may be failing: {}", assignment(status, "go to"), title(doubt)),
         );
     }
     let is_unchecked =
         |it: &&Service| active_checks(status, it).any(|check| check != Some(CheckState::Passing));
     let unchecked: Vec<&Service> = main_services(status).filter(is_unchecked).collect();
     let is_any_checked = unchecked.len() < main_services(status).count();
-    // Only another host's probes can show that VIP traffic arrives.
-    let is_probed = status.hosts.iter().any(|host| host.name != status.host && host.heard_ms.is_some());
-    let mut text = assignment(status, is_any_checked && is_probed);
+    let mut text = match (status.has_seen_a_peer(), is_any_checked) {
+        (true, true) => assignment(status, "are served by"),
+        (true, false) => assignment(status, "go to"),
+        // Only another host's probes can show that VIP traffic arrives.
+        (false, _) => assignment(status, "should reach") + ", but that is untested until a second host runs",
+    };
     if !unchecked.is_empty() {
         text += &match is_any_checked {
             true => format!(" (no health check for {})", names(status, &unchecked)),
@@ -156,10 +158,9 @@ fn in_service(status: &Status) -> (Level, String) {
     (if status.warnings.is_empty() { Level::Ok } else { Level::Warning }, text)
 }
 
-/// Says which hosts have the clients. Without evidence, it does not say that they are served.
-fn assignment(status: &Status, is_proven: bool) -> String {
+/// Says which hosts have the clients, with a verb that claims no more than the evidence shows.
+fn assignment(status: &Status, verb: &str) -> String {
     let groups = group_by(main_services(status).map(|service| (active_hosts(status, service), service)));
-    let verb = if is_proven { "are served by" } else { "are assigned to" };
     let phrase = |(hosts, services): &(Vec<&str>, Vec<&Service>)| {
         format!("clients of {} {verb} {}", names(status, services), join_with_and(hosts))
     };

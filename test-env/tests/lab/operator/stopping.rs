@@ -14,7 +14,8 @@ const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 77);
 
 fn start(timing: &str) -> Result<Lab> {
     let mut plan = Plan::hosts(2);
-    plan.config.more += &format!("timing: {{ lease: 3s, {timing} }}\n");
+    plan.config.more +=
+        &format!("timing: {{ lease: 3s, {timing} }}\nmetrics: {{ listen: '127.0.0.1:9946' }}\n");
     let lab = Lab::start(&plan)?;
     lab.start_echo_servers()?;
     Ok(lab)
@@ -26,10 +27,10 @@ fn stop_with_idle_connection(lab: &Lab) -> Result<(&Host, &Host, TcpStream)> {
     let (host, other) = (lab.host_named(&name)?, lab.host(if name == "h1" { 2 } else { 1 }));
     let mut stream = connect(lab, CLIENT)?;
     echo(&mut stream)?;
+    let expected =
+        format!("for 1 open connection (from {}) to close; to stop now, run `kill ", stream.local_addr()?);
     host.signal_agent(Signal::SIGTERM)?;
-    wait_for(lab, "the wait to be logged", || {
-        Ok(host.agent_log(20).contains("for 1 open connection to close; to stop now, run `kill "))
-    })?;
+    wait_for(lab, "the wait to be logged", || Ok(host.agent_log(20).contains(&expected)))?;
     Ok((host, other, stream))
 }
 
@@ -47,7 +48,19 @@ fn stop_timeout_ends_the_wait_for_an_idle_connection() -> Result<()> {
     echo(&mut stream)?;
     ensure_left_in_order(&lab, host, other)?;
     ensure!(host.agent_log(20).contains("gave up 1 open connection"), "{}", host.agent_log(20));
-    Ok(())
+
+    // The connection that was given up does not hold up the next drain.
+    host.start_agent()?;
+    lab.wait_settled()?;
+    ensure_output(host, 0, &["drain"], &["ends when the host reboots", "--persist"])?;
+    wait_for(&lab, "the drain to finish", || {
+        let status = host.status()?;
+        Ok(owned_slices(&status)? == 0 && row(&status, &host.name())?["moving"] == 0)
+    })?;
+    // Its client was idle all the time, so it can continue.
+    ensure_output(host, 0, &["resume"], &[])?;
+    lab.wait_settled()?;
+    echo(&mut stream)
 }
 
 #[test]
@@ -55,6 +68,8 @@ fn stop_timeout_ends_the_wait_for_an_idle_connection() -> Result<()> {
 fn second_signal_ends_the_wait() -> Result<()> {
     let lab = start("stop_timeout: 1h")?;
     let (host, other, _stream) = stop_with_idle_connection(&lab)?;
+    let public = host.netns().run("curl", &["--silent", "--fail", "http://127.0.0.1:9946/status.json"])?;
+    ensure!(!public.contains(&CLIENT.to_string()), "the client's address is served over HTTP: {public}");
     // Two signals in quick succession count as one.
     std::thread::sleep(std::time::Duration::from_secs(1));
     host.signal_agent(Signal::SIGTERM)?;

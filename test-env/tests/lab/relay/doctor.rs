@@ -21,6 +21,15 @@ fn wait_finding(lab: &Lab, host: &Host, code: i32, words: &[&str]) -> Result<()>
 
 #[test]
 #[ignore = "needs root"]
+fn first_host_says_that_the_network_is_untested() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(2).lease("3s"))?;
+    lab.host(1).start_agent()?;
+    wait_finding(&lab, lab.host(1), 1, &["untested until a second host runs", "`link: relay`", "sed -i"])?;
+    wait_finding(&lab, lab.host(1), 1, &["no heartbeat has been received from h2", "UDP port 7946"])
+}
+
+#[test]
+#[ignore = "needs root"]
 fn recommends_relay_mode_only_if_the_network_does_not_flood() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
     wait_finding(&lab, lab.host(1), 0, &["the agent is running"])?;

@@ -87,9 +87,16 @@ pub fn choose(requested: Option<Link>, platform: Option<&Platform>) -> (Link, St
              One host receives it and relays it to the others. `--link` chooses another mode."
         ),
         (None, None) => {
-            "which needs a switch that floods unknown unicast, as ordinary switches and Linux bridges do. \
-                         If clients get no reply, the network may not flood: use `--link relay`."
+            "which needs a switch that floods unknown unicast, as ordinary switches and Linux bridges do."
                 .into()
+        }
+    };
+    let untested = match link {
+        Link::Relay => "",
+        _ => {
+            " Whether your network delivers the VIP's traffic is untested until a second host runs. If clients get no \
+             reply, you probably need `--link relay`; once the agent runs, `onemac doctor` prints the commands that switch \
+             to it."
         }
     };
     let limits = match platform.map(|platform| &platform.network) {
@@ -103,7 +110,7 @@ pub fn choose(requested: Option<Link>, platform: Option<&Platform>) -> (Link, St
         }
         Some(Network::Switched) | None => "",
     };
-    (link, format!("The link mode is `{link}`, {reason}{limits}"))
+    (link, format!("The link mode is `{link}`, {reason}{untested}{limits}"))
 }
 
 #[cfg(test)]
@@ -149,5 +156,6 @@ mod tests {
         assert!(link == Link::Multicast && text.contains("--link relay"), "{text}");
         let (link, text) = choose(None, None);
         assert!(link == Link::Unicast && text.contains("--link relay"), "{text}");
+        assert!(text.contains("untested until a second host runs"), "{text}");
     }
 }

@@ -47,11 +47,17 @@ fn heading(status: &Status, services: &[&Service]) -> String {
     let describe = |service: &&Service| {
         let vips: Vec<String> = service.vips.iter().map(ToString::to_string).collect();
         let vips = if vips.is_empty() { String::new() } else { format!(" on {}", join_abbreviated(&vips)) };
+        let checked: Vec<String> = service.checked_ports.iter().map(ToString::to_string).collect();
+        let checked = match &checked[..] {
+            [] => String::new(),
+            [port] => format!("; only port {port} is checked"),
+            ports => format!("; only ports {} are checked", join_with_and(ports)),
+        };
         match &service.ports[..] {
             [] if service.name == DEFAULT_SERVICE => format!("{} (all other traffic)", service.name),
             // An older agent does not list the ports.
             [] => service.name.clone(),
-            ports => format!("{} ({}{vips})", service.name, join_abbreviated(ports)),
+            ports => format!("{} ({}{vips}{checked})", service.name, join_abbreviated(ports)),
         }
     };
     let mut listed: Vec<String> = services.iter().take(MAX_LISTED_SERVICES).map(describe).collect();

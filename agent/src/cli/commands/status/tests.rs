@@ -1,8 +1,10 @@
 //! Tests of the rendered status in the situations that an operator is likely to see.
 
+use onemac_core::node::HoldReason;
+
 use super::*;
 use crate::control::messages::{CheckState, Exclusion, Host, Service, example};
-use crate::observe::conditions::{ClientFault, Condition, Failover};
+use crate::observe::conditions::{ClientFault, Condition, Failover, HoldContext};
 
 /// Returns the status of hosts a and b, which share `dns` and an incidental `default`.
 fn healthy() -> Status {
@@ -92,8 +94,11 @@ fn verdict_names_the_hosts_and_the_cause() {
 fn verdict_claims_service_only_with_evidence() {
     type Change = fn(&mut Status);
     let unproven: [(Change, &str); 8] = [
-        (|s| set_checks(s, CheckState::Unchecked), "OK: clients are assigned to a and b (no health check)"),
-        (|s| lose_b(s, "unknown"), "clients are assigned to a; b was never seen"),
+        (|s| set_checks(s, CheckState::Unchecked), "OK: clients go to a and b (no health check)"),
+        (
+            |s| lose_b(s, "unknown"),
+            "clients should reach a, but that is untested until a second host runs; b was never seen",
+        ),
         (|s| set_checks(s, CheckState::Failing), "CRITICAL: no healthy host is serving dns"),
         (|s| s.hosts[1].slices.clear(), "CRITICAL: some clients of dns have no host"),
         (|s| s.hosts.iter_mut().for_each(|host| host.slices.clear()), "CRITICAL: no host is serving dns"),
@@ -121,13 +126,38 @@ fn isolated_host_does_not_claim_an_outage() {
 }
 
 #[test]
+fn host_without_carrier_says_so_and_does_not_call_its_peer_down() {
+    let mut status = healthy();
+    lose_b(&mut status, "gone");
+    assert!(text(&status, None, false).contains("  b              down "));
+
+    (status.state, status.hosts[0].state) = ("joining".into(), "joining".into());
+    status.hosts[0].slices.clear();
+    let context = HoldContext { no_carrier: true, ..HoldContext::default() };
+    status.warnings.push(Condition::Held { reason: HoldReason::NoLink, context, outage: true }.into());
+    let text = text(&status, None, false);
+    for words in ["host    a  not serving clients (no carrier)", "(this host)  no carrier ", " unreachable "]
+    {
+        assert!(text.contains(words), "{words} is missing in\n{text}");
+    }
+    assert!(!text.contains("joining") && !text.contains("down"), "{text}");
+}
+
+#[test]
+fn heading_says_which_ports_are_checked() {
+    let mut status = healthy();
+    (status.services[0].ports, status.services[0].checked_ports) = (vec!["53-54/udp".into()], vec![53]);
+    assert!(text(&status, None, false).contains("service dns (53-54/udp; only port 53 is checked): "));
+}
+
+#[test]
 fn standby_is_called_a_standby() {
     let mut status = healthy();
     status.services[0].mode = "single".into();
     exclude(&mut status, 0, Exclusion::Standby, CheckState::Passing);
     let text = text(&status, None, false);
     for line in [
-        "host    a  serving as a standby for dns",
+        "host    a  serving no clients (standby for dns)",
         "  a (this host)  standby        -  healthy",
         "No action is needed.",
     ] {

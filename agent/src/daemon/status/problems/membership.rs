@@ -78,7 +78,7 @@ impl Detector<'_> {
         let unauthenticated = names(&|host| wrong_secret(host) && !host.alive);
         let conditions = [
             about_hosts(joining, |hosts| Condition::Joining { hosts }),
-            about_hosts(never_seen, |hosts| Condition::NeverSeen { hosts }),
+            about_hosts(never_seen, |hosts| Condition::NeverSeen { hosts, gossip_port: self.gossip_port() }),
             about_hosts(names(&wrong_protocol), |hosts| Condition::ProtocolMismatch { hosts }),
             about_hosts(unauthenticated, |hosts| Condition::SecretMismatch { hosts }),
         ];

@@ -40,7 +40,13 @@ impl Detector<'_> {
                 .last_unknown_sender()
                 .filter(|_| unknown > 0)
                 .map(|address| address.to_string());
-            conditions.push(Condition::RejectedDatagrams { forged, replayed, unknown, last_sender });
+            conditions.push(Condition::RejectedDatagrams {
+                forged,
+                replayed,
+                unknown,
+                last_sender,
+                gossip_port: self.gossip_port(),
+            });
         }
         if undecodable > 0 {
             conditions.push(Condition::UndecodableMessages { count: undecodable });

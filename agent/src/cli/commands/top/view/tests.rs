@@ -58,7 +58,7 @@ fn healthy_cluster() {
     assert_eq!(
         lines,
         [
-            "OK: clients are assigned to ns1, ns2 and ns3 (no health check)",
+            "OK: clients go to ns1, ns2 and ns3 (no health check)",
             "cluster ns-ams  VIP 192.0.2.53, 2001:db8::53",
             "host    ns1  serving 33 % of the clients",
             "",
