@@ -22,10 +22,10 @@ fn main() -> ExitCode {
 
 /// Prints to standard error, giving up after a second if the write blocks.
 fn print_error(text: String) {
-    let (said, heard) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         eprintln!("{text}");
-        said.send(())
+        sender.send(())
     });
-    let _ = heard.recv_timeout(Duration::from_secs(1));
+    let _ = receiver.recv_timeout(Duration::from_secs(1));
 }

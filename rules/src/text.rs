@@ -17,7 +17,7 @@ impl Ruleset {
         let mut out = String::new();
         for table in &self.tables {
             let name = format!("{} {}", table.family.name(), table.name);
-            out.push_str("# Whatever an earlier run left goes, in the transaction that brings the new.\n");
+            out.push_str("# Replace any existing table in the same transaction.\n");
             line(&mut out, 0, &format!("table {name}"));
             line(&mut out, 0, &format!("delete table {name}\n"));
             line(&mut out, 0, &format!("table {name} {{"));

@@ -160,13 +160,13 @@ impl Checker {
                 http::send_request(stream, path, &host, wanted, clock).await
             }
             CheckKind::Dns { query, record, rcode, answer } => {
-                let question = dns::DnsQuery::new(query, *record)?;
+                let dns_query = dns::DnsQuery::new(query, *record)?;
                 let wanted = dns::Expected { rcode: *rcode, answer: answer.as_deref() };
-                let asked = match protocol {
-                    Protocol::Udp => dns::query_udp(ends, &question, wanted, clock).await,
-                    Protocol::Tcp => dns::query_tcp(ends, &question, wanted, clock).await,
+                let exchanged = match protocol {
+                    Protocol::Udp => dns::query_udp(ends, &dns_query, wanted, clock).await,
+                    Protocol::Tcp => dns::query_tcp(ends, &dns_query, wanted, clock).await,
                 };
-                asked.map(|()| None)
+                exchanged.map(|()| None)
             }
             CheckKind::Udp { send, reply } => {
                 udp::probe(ends, send, reply.as_ref(), clock).await.map(|()| None)

@@ -64,12 +64,13 @@ impl DnsQuery {
     fn parse_response(&self, bytes: &[u8]) -> Option<Message> {
         let message = Message::from_vec(bytes).ok()?;
         let metadata = &message.metadata;
-        let asked = match &message.queries[..] {
+        let echoed = match &message.queries[..] {
             [] => metadata.response_code != ResponseCode::NoError,
             [query] => query.name == self.query.name && query.query_type == self.query.query_type,
             _ => false,
         };
-        (metadata.id == self.id && metadata.message_type == MessageType::Response && asked).then_some(message)
+        (metadata.id == self.id && metadata.message_type == MessageType::Response && echoed)
+            .then_some(message)
     }
 
     /// Validates a response. The error describes what is wrong with it.
@@ -118,12 +119,12 @@ fn explain_empty_response(message: &Message) -> Option<String> {
 /// Sends the query over UDP, and retransmits it after half of the timeout in case a datagram was lost.
 pub(crate) async fn query_udp(
     ends: Endpoints,
-    question: &DnsQuery,
+    dns_query: &DnsQuery,
     wanted: Expected<'_>,
     clock: Deadline,
 ) -> Result<(), String> {
     let mut unrelated = 0;
-    let asking = async {
+    let exchange = async {
         // The bind fails while the address is not on this host, which prevents another host from responding.
         let there = UdpSocket::bind(ends.from).await?;
         let own = own_address(ends.from.ip()).filter(|_| !ends.from.ip().is_unspecified());
@@ -140,20 +141,20 @@ pub(crate) async fn query_udp(
         let _ =
             setsockopt(&socket, nix::sys::socket::sockopt::Priority, &LOCAL_SOCKET_PRIORITY.cast_signed());
         enable_icmp_errors(&socket, ends.to)?;
-        socket.send_to(&question.bytes, ends.to).await?;
+        socket.send_to(&dns_query.bytes, ends.to).await?;
         let mut again = std::pin::pin!(sleep_until(clock.at_fraction(0.5)));
-        let mut asked_again = false;
+        let mut is_retransmitted = false;
         let mut buffer = [0; 4096];
         loop {
             let (length, from) = tokio::select! {
                 received = socket.recv_from(&mut buffer) => received?,
-                () = &mut again, if !asked_again => {
-                    asked_again = true;
-                    socket.send_to(&question.bytes, ends.to).await?;
+                () = &mut again, if !is_retransmitted => {
+                    is_retransmitted = true;
+                    socket.send_to(&dns_query.bytes, ends.to).await?;
                     continue;
                 }
             };
-            let answer = question.parse_response(&buffer[..length]);
+            let answer = dns_query.parse_response(&buffer[..length]);
             if answer.is_some() && (from.ip(), from.port()) == (ends.to.ip(), ends.to.port()) {
                 return Ok(answer);
             }
@@ -170,8 +171,8 @@ pub(crate) async fn query_udp(
             }
         }
     };
-    let asked: Result<io::Result<_>, _> = clock.step("no response", asking).await;
-    finish(asked, unrelated).and_then(|answer| question.validate(&answer, wanted))
+    let exchanged: Result<io::Result<_>, _> = clock.step("no response", exchange).await;
+    finish(exchanged, unrelated).and_then(|answer| dns_query.validate(&answer, wanted))
 }
 
 /// Makes the kernel report ICMP errors, such as a closed port, to a socket that is not connected.
@@ -186,19 +187,19 @@ fn enable_icmp_errors(socket: &UdpSocket, to: SocketAddr) -> io::Result<()> {
 /// Sends the query over a new TCP connection.
 pub(crate) async fn query_tcp(
     ends: Endpoints,
-    question: &DnsQuery,
+    dns_query: &DnsQuery,
     wanted: Expected<'_>,
     clock: Deadline,
 ) -> Result<(), String> {
     let mut stream = BoundedStream::connect(ends, clock).await?;
     let mut unrelated = 0;
-    let asking = async {
-        let length = u16::try_from(question.bytes.len()).unwrap_or(u16::MAX).to_be_bytes();
-        stream.write_all(&[&length[..], &question.bytes].concat()).await?;
+    let exchange = async {
+        let length = u16::try_from(dns_query.bytes.len()).unwrap_or(u16::MAX).to_be_bytes();
+        stream.write_all(&[&length[..], &dns_query.bytes].concat()).await?;
         loop {
             let mut buffer = vec![0; stream.read_u16().await?.into()];
             stream.read_exact(&mut buffer).await?;
-            if let Some(answer) = question.parse_response(&buffer) {
+            if let Some(answer) = dns_query.parse_response(&buffer) {
                 return Ok(Some(answer));
             }
             unrelated += 1;
@@ -207,16 +208,16 @@ pub(crate) async fn query_tcp(
             }
         }
     };
-    let asked: Result<std::io::Result<_>, _> = clock.step("no response", asking).await;
-    finish(asked, unrelated).and_then(|answer| question.validate(&answer, wanted))
+    let exchanged: Result<std::io::Result<_>, _> = clock.step("no response", exchange).await;
+    finish(exchanged, unrelated).and_then(|answer| dns_query.validate(&answer, wanted))
 }
 
 /// Converts the outcome of a query into a result. An error also mentions any unrelated messages that were received.
 fn finish(
-    asked: Result<std::io::Result<Option<Message>>, String>,
+    exchanged: Result<std::io::Result<Option<Message>>, String>,
     unrelated: usize,
 ) -> Result<Message, String> {
-    let why = match asked {
+    let why = match exchanged {
         Ok(Ok(Some(answer))) => return Ok(answer),
         Ok(Ok(None)) => "no response".to_owned(),
         Ok(Err(error)) => io_text(&error),
@@ -261,15 +262,15 @@ pub(crate) mod fuzz;
 
 #[cfg(test)]
 mod tests {
-    use onemac_config::RecordType as Asked;
+    use onemac_config::RecordType as Configured;
 
     use super::*;
 
     #[test]
     fn supports_all_configurable_record_types_and_rcodes() {
-        for record in Asked::ALL {
-            let question = DnsQuery::new("example.org", *record).unwrap();
-            assert_eq!(question.query.query_type.to_string(), record.as_str());
+        for record in Configured::ALL {
+            let dns_query = DnsQuery::new("example.org", *record).unwrap();
+            assert_eq!(dns_query.query.query_type.to_string(), record.as_str());
         }
         let names: Vec<_> = (0..=9).map(|code| rcode_name(ResponseCode::from(0, code))).collect();
         for rcode in Rcode::ALL {
@@ -290,7 +291,7 @@ mod tests {
     async fn socket_that_gets_the_port_of_the_server_reports_it_as_closed() {
         // No other test uses this loopback address, so the port stays free.
         let address = std::net::UdpSocket::bind("127.0.53.1:0").unwrap().local_addr().unwrap();
-        let query = DnsQuery::new("example.org", Asked::Txt).unwrap();
+        let query = DnsQuery::new("example.org", Configured::Txt).unwrap();
         let expected = Expected { rcode: Rcode::NoError, answer: None };
         let deadline = Deadline::start(std::time::Duration::from_secs(5));
         let result = query_udp(Endpoints { from: address, to: address }, &query, expected, deadline).await;

@@ -68,21 +68,21 @@ where
         .header(CONNECTION, "close")
         .body(Empty::<Bytes>::new())
         .map_err(|error| format!("cannot build the HTTP request: {error}"))?;
-    let shaken = http1::Builder::new().max_buf_size(HEAD_MAX).handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = shaken.map_err(|error| text(&error))?;
+    let handshake = http1::Builder::new().max_buf_size(HEAD_MAX).handshake(TokioIo::new(stream)).await;
+    let (mut sender, connection) = handshake.map_err(|error| text(&error))?;
     // Dropping a `JoinSet` aborts its tasks, so the connection task does not outlive this function.
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);
     let answer =
         clock.step("no response", sender.send_request(request)).await?.map_err(|error| text(&error))?;
     validate_headers(answer.status(), answer.headers(), wanted)?;
-    let judged = async {
+    let body_check = async {
         match wanted.digest {
             Some(digest) => validate_digest(answer, wanted.body, digest).await,
             None => validate_body(answer, wanted.body).await,
         }
     };
-    clock.step("the response body did not finish", judged).await?
+    clock.step("the response body did not finish", body_check).await?
 }
 
 fn validate_headers(status: StatusCode, headers: &HeaderMap, wanted: Expected<'_>) -> Result<(), String> {

@@ -27,13 +27,13 @@ pub(crate) fn own_address(shared: IpAddr) -> Option<IpAddr> {
 /// Returns the source address of the default route. Nothing is sent, because connecting the socket is enough to make
 /// the kernel look up the route.
 fn default_route_source(shared: IpAddr) -> io::Result<IpAddr> {
-    let (any, nobody): (IpAddr, IpAddr) = match shared {
+    let (any, documentation_address): (IpAddr, IpAddr) = match shared {
         // These addresses are reserved for benchmarking, so no machine has them (RFC 2544, RFC 5180).
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(198, 18, 0, 1).into()),
         IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 1).into()),
     };
     let socket = UdpSocket::bind((any, 0))?;
-    socket.connect((nobody, 9))?;
+    socket.connect((documentation_address, 9))?;
     Ok(socket.local_addr()?.ip())
 }
 

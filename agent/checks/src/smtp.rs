@@ -37,8 +37,8 @@ pub(crate) async fn greet(stream: BoundedStream, host: Option<&str>, clock: Dead
 
 async fn send_line(stream: &mut Stream, line: &str, clock: Deadline) -> Result<(), String> {
     let line = format!("{line}\r\n");
-    let said = clock.step("could not send EHLO", stream.write_all(line.as_bytes())).await?;
-    said.map_err(|error| io_text(&error))
+    let written = clock.step("could not send EHLO", stream.write_all(line.as_bytes())).await?;
+    written.map_err(|error| io_text(&error))
 }
 
 async fn expect(stream: &mut Stream, code: &str, missing: &str, clock: Deadline) -> Result<(), String> {

@@ -15,7 +15,7 @@ pub(crate) async fn probe(
     reply: Option<&BytePattern>,
     clock: Deadline,
 ) -> Result<(), String> {
-    let asking = async {
+    let exchange = async {
         let socket = UdpSocket::bind(ends.from).await?;
         // The kernel reports ICMP errors to connected sockets.
         socket.connect(ends.to).await?;
@@ -28,7 +28,7 @@ pub(crate) async fn probe(
         buffer.truncate(length);
         Ok::<_, std::io::Error>(buffer)
     };
-    match (clock.step("no response", asking).await, reply) {
+    match (clock.step("no response", exchange).await, reply) {
         (Ok(Ok(answer)), Some(wanted)) if !wanted.matches_prefix(&answer) => {
             let begin = &answer[..answer.len().min(wanted.len())];
             Err(format!("replied {} instead of {wanted}", BytePattern::from(begin)))

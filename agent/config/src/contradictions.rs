@@ -341,11 +341,11 @@ fn backends(config: &ClusterConfig, key: &str, uses: impl Fn(&Service, &Backends
 /// Finds cluster hosts that are listed as real servers although the forwarded packets would not carry a director's
 /// source MAC address. Forwarded packets are addressed to the VIP, and a host filters them by slice unless they have
 /// that source MAC. IPVS does not set it, and XDP does not check it.
-fn hosts_as_servers(config: &ClusterConfig, untold: impl Fn(&Backends) -> bool) -> Vec<String> {
+fn hosts_as_servers(config: &ClusterConfig, is_affected: impl Fn(&Backends) -> bool) -> Vec<String> {
     let is_host = |address| matches!(address, ServerAddress::Ip(ip) if config.is_host(ip));
     let mut keys = Vec::new();
     for (i, service) in config.services.iter().enumerate() {
-        let Some(backends) = service.backends.as_ref().filter(|b| untold(b)) else { continue };
+        let Some(backends) = service.backends.as_ref().filter(|b| is_affected(b)) else { continue };
         let hosts = backends.servers.iter().enumerate().filter(|(_, server)| is_host(server.address));
         keys.extend(hosts.map(|(j, _)| format!("services[{i}].backends.servers[{j}].address")));
         if backends.sorry.is_some_and(|sorry| is_host(sorry.address)) {

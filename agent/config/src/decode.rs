@@ -47,7 +47,7 @@ mod tests {
         assert_eq!(decode("f", little).as_deref(), Ok(text));
         let big = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
         assert_eq!(decode("f", big).as_deref(), Ok(text));
-        let told = decode("f", b"cluster: a\n# \xc3\xa9 caf\xe9 \n".to_vec()).unwrap_err().to_string();
-        assert!(told.starts_with("f:2:8: ") && told.contains("# \u{e9} caf"), "{told}");
+        let message = decode("f", b"cluster: a\n# \xc3\xa9 caf\xe9 \n".to_vec()).unwrap_err().to_string();
+        assert!(message.starts_with("f:2:8: ") && message.contains("# \u{e9} caf"), "{message}");
     }
 }

@@ -88,8 +88,8 @@ fn suggest_unit(number: &str, unit: &str) -> Option<String> {
         return Some(format!("{hours}h"));
     }
     let known = UNITS.iter().map(|(name, _)| *name).find(|name| *name == bare);
-    let meant = OTHER_UNITS.iter().find(|(other, _)| *other == bare).map(|(_, right)| *right);
-    known.or(meant).map(|right| format!("{number}{right}"))
+    let corrected = OTHER_UNITS.iter().find(|(other, _)| *other == bare).map(|(_, right)| *right);
+    known.or(corrected).map(|right| format!("{number}{right}"))
 }
 
 /// Formats a duration in the largest unit that divides it evenly. The result round-trips through [`parse`].

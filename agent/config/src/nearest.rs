@@ -73,8 +73,8 @@ pub(crate) fn find_within_distance<'a>(
             let distance = strsim::damerau_levenshtein(&wrong, &right);
             let shorter = right.len().min(wrong.len());
             // `of` is `off` with a letter missing.
-            let bearable = if shorter == 2 && right.len() == 3 { 1 } else { (shorter / 3).min(3) };
-            (distance <= bearable.min(most)).then_some((distance, name))
+            let max_distance = if shorter == 2 && right.len() == 3 { 1 } else { (shorter / 3).min(3) };
+            (distance <= max_distance.min(most)).then_some((distance, name))
         })
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, name)| name)

@@ -83,8 +83,10 @@ impl<C: Clone> ConnectionLists<C> {
     ///
     /// Returns each requesting host with the stamp of its request and the slices to list.
     pub fn take_requests(&mut self, node: &Node, scanned: Time) -> Vec<(String, Stamp, Claims)> {
-        let asked = core::mem::take(&mut self.requests).into_iter();
-        asked.map(|(host, (round, wanted))| (host, round, node.listable_slices(&wanted, scanned))).collect()
+        let requested = core::mem::take(&mut self.requests).into_iter();
+        requested
+            .map(|(host, (round, wanted))| (host, round, node.listable_slices(&wanted, scanned)))
+            .collect()
     }
 
     /// Handles a connection list received from another host.

@@ -88,8 +88,11 @@ impl Health {
 
     /// Creates the state for a service whose health is known from the previous agent.
     #[must_use]
-    pub fn with_state(rules: Rules, well: bool, now: Time) -> Self {
-        Health { state: if well { State::Healthy } else { State::Unhealthy }, ..Health::new(rules, now) }
+    pub fn with_state(rules: Rules, is_healthy: bool, now: Time) -> Self {
+        Health {
+            state: if is_healthy { State::Healthy } else { State::Unhealthy },
+            ..Health::new(rules, now)
+        }
     }
 
     /// Applies new rules after an agent restart or a reload. Earlier results do not count towards the next transition,
@@ -216,14 +219,14 @@ impl Health {
     }
 
     /// Adds a strike after a short healthy period, or removes strikes after a longer one.
-    fn count_strike(&mut self, well_for: Duration) {
-        if well_for < self.flap_window() {
+    fn count_strike(&mut self, healthy_for: Duration) {
+        if healthy_for < self.flap_window() {
             if self.hold_down_time() < MAX_HOLD_DOWN {
                 self.strikes += 1;
             }
             return;
         }
-        let mut left = well_for;
+        let mut left = healthy_for;
         while self.strikes > 0 && left >= self.flap_window() {
             left -= self.flap_window();
             self.strikes -= 1;

@@ -107,8 +107,8 @@ pub fn table(config: &ClusterConfig, service: &str, alive: &[String]) -> Table {
         no_delivery: false,
     };
     let may_serve = partition(config).allows_serving(&cluster, |host| alive.contains(host));
-    let living = config.hosts.iter().filter(|h| may_serve && alive.contains(&h.name));
-    let members = living.map(|h| (h.name.clone(), member(h))).collect();
+    let live_hosts = config.hosts.iter().filter(|h| may_serve && alive.contains(&h.name));
+    let members = live_hosts.map(|h| (h.name.clone(), member(h))).collect();
     core_service(config, service).table(&cluster, &members)
 }
 
@@ -243,15 +243,15 @@ mod tests {
         let two = parse(
             "{ name: dns, ports: [53], vips: [192.0.2.53] }, { name: ns, ports: [50-60], vips: [192.0.2.54] }",
         );
-        let told = |before, after| {
+        let describe = |before, after| {
             let sources = sources(before, after);
             let pairs =
                 sources.iter().flat_map(|(to, from)| from.iter().map(move |from| format!("{from} > {to}")));
             pairs.collect::<Vec<_>>()
         };
-        assert_eq!(told(&all, &one), ["dns > default"]);
-        assert_eq!(told(&one, &two), ["default > ns"]);
-        assert_eq!(told(&two, &all), ["ns > default", "ns > dns"]);
-        assert!(told(&two, &two).is_empty());
+        assert_eq!(describe(&all, &one), ["dns > default"]);
+        assert_eq!(describe(&one, &two), ["default > ns"]);
+        assert_eq!(describe(&two, &all), ["ns > default", "ns > dns"]);
+        assert!(describe(&two, &two).is_empty());
     }
 }

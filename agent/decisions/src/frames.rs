@@ -216,13 +216,13 @@ mod tests {
     #[test]
     fn detects_host_serving_with_other_secret() {
         let stamp = Stamp { incarnation: 7, seq: 1 };
-        let says = |part| {
+        let encoded_role = |part| {
             let message = Header { version: VERSION, part, stamp, host: "h1" }.write();
             serving(&FrameAuthenticator::new("prod", &[key(2)], MAC).sign(&message)[0])
                 .map(|(host, part)| (host.to_owned(), part))
         };
         assert_eq!(
-            [ServingRole::None, ServingRole::Candidate, ServingRole::Serving].map(says),
+            [ServingRole::None, ServingRole::Candidate, ServingRole::Serving].map(encoded_role),
             [None, Some(("h1".into(), ServingRole::Candidate)), Some(("h1".into(), ServingRole::Serving))]
         );
     }

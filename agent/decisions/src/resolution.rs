@@ -222,17 +222,18 @@ impl ResolutionMonitor {
         // An isolated host can stay that way for hours, and a serving peer explains any reply.
         let is_urgent = local.is_joining() && serving.is_empty() && !local.agent.is_isolated();
         let mut vips: Vec<IpAddr> = config.vips.iter().take(ADDRESSES_MAX).copied().collect();
-        let asked = |vip: &IpAddr| self.vip_probes.get(vip).and_then(|probe| probe.tracker.asked());
+        let last_request =
+            |vip: &IpAddr| self.vip_probes.get(vip).and_then(|probe| probe.tracker.last_request());
         if local.agent.is_isolated()
-            || is_urgent && vips.iter().any(|vip| vip.is_ipv4() && asked(vip).is_none())
+            || is_urgent && vips.iter().any(|vip| vip.is_ipv4() && last_request(vip).is_none())
         {
             self.holder.resume(now);
         }
         // The VIPs take turns, except that a joining host keeps asking for one that another machine holds.
-        vips.sort_by_key(|vip| (!is_urgent || Some(*vip) != self.held_vip, asked(vip)));
-        let is_troubled = self.foreign_host.is_some()
+        vips.sort_by_key(|vip| (!is_urgent || Some(*vip) != self.held_vip, last_request(vip)));
+        let has_fault = self.foreign_host.is_some()
             || self.vip_probes.values().any(|probe| !probe.tracker.is_loss_free());
-        let arp_interval = match (is_urgent, is_troubled) {
+        let arp_interval = match (is_urgent, has_fault) {
             (true, _) => joining,
             (false, true) => ARP_RETRY_INTERVAL,
             (false, false) => REQUEST_INTERVALS[0],

@@ -63,7 +63,7 @@ impl Entry {
     /// weight.
     fn deviation(&self, server: &str, defined: Option<u16>) -> Option<String> {
         let by = &self.by;
-        let said = match (self.to, defined) {
+        let description = match (self.to, defined) {
             (Change::Weight(to), None) if self.over.is_none() => {
                 format!("{server} was added at runtime with weight {to}")
             }
@@ -80,7 +80,7 @@ impl Entry {
                 format!("{server} was removed at runtime but is still in the config file")
             }
         };
-        Some(format!("{said} (changed on {by})"))
+        Some(format!("{description} (changed on {by})"))
     }
 }
 

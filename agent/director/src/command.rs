@@ -27,12 +27,12 @@ pub enum BackendCommand {
 
 impl Changes {
     /// Applies an operator command on this host. Returns a message describing what was done, or the reason for
-    /// rejecting the command. `told` holds the servers' health as seen by this host.
+    /// rejecting the command. `reported` holds the servers' health as seen by this host.
     pub fn apply_command(
         &mut self,
         me: &str,
         service: &Service,
-        told: &Servers,
+        reported: &Servers,
         server: &str,
         command: BackendCommand,
     ) -> Result<String, Refusal> {
@@ -43,7 +43,7 @@ impl Changes {
             )));
         };
         if command == BackendCommand::Reset {
-            return Ok(with_table_warning(self.reset(me, service), told));
+            return Ok(with_table_warning(self.reset(me, service), reported));
         }
         let (address, port) = parse(server).ok_or_else(|| {
             Refusal::Usage(format!(
@@ -52,7 +52,7 @@ impl Changes {
         })?;
         let mut servers = self.servers(service);
         let usual = service.ports.first().map(|range| range.first);
-        servers.iter_mut().for_each(|server| server.healthy = !told.is_unhealthy(server, usual));
+        servers.iter_mut().for_each(|server| server.healthy = !reported.is_unhealthy(server, usual));
         let named = |s: &&Server, port| !s.removed && (s.address, s.port) == (address, port);
         // `onemac backend list` shows the service's port for a server that has no port of its own, so accept both
         // forms.
@@ -74,7 +74,7 @@ impl Changes {
                 names.join(", ")
             ))
         };
-        let (to, said) = match command {
+        let (to, reply) = match command {
             BackendCommand::Add(_) if known.is_some() => {
                 return Err(Refusal::Usage(format!(
                     "{server} is already a real server of {name}; use `onemac backend weight` to change its weight"
@@ -87,7 +87,7 @@ impl Changes {
             BackendCommand::Weight(0) | BackendCommand::Drain => {
                 let known = known.ok_or_else(missing)?;
                 ensure_removable(name, backends, &servers, known)?;
-                ensure_connections_survive(name, told, known)?;
+                ensure_connections_survive(name, reported, known)?;
                 (
                     Change::Weight(0),
                     format!(
@@ -104,7 +104,7 @@ impl Changes {
             BackendCommand::Remove => {
                 let known = known.ok_or_else(missing)?;
                 ensure_removable(name, backends, &servers, known)?;
-                ensure_connections_survive(name, told, known)?;
+                ensure_connections_survive(name, reported, known)?;
                 (
                     Change::Removed,
                     format!(
@@ -114,14 +114,14 @@ impl Changes {
             }
         };
         self.set(me, service, server, to)?;
-        Ok(with_table_warning(said, told))
+        Ok(with_table_warning(reply, reported))
     }
 }
 
 /// Rejects draining or removing a server that has clients while the connection table is full. Its connections that did
 /// not fit would be sent to other servers, which would reset them.
-fn ensure_connections_survive(service: &str, told: &Servers, server: &Server) -> Result<(), Refusal> {
-    if !(told.table_full && server.healthy && server.weight > 0) {
+fn ensure_connections_survive(service: &str, reported: &Servers, server: &Server) -> Result<(), Refusal> {
+    if !(reported.table_full && server.healthy && server.weight > 0) {
         return Ok(());
     }
     Err(Refusal::Failed(format!(
@@ -132,8 +132,8 @@ fn ensure_connections_survive(service: &str, told: &Servers, server: &Server) ->
     )))
 }
 
-fn with_table_warning(message: String, told: &Servers) -> String {
-    match told.table_full {
+fn with_table_warning(message: String, reported: &Servers) -> String {
+    match reported.table_full {
         true => format!(
             "{message}\nwarning: this director's connection table is full, so some connections that did not fit may break"
         ),
@@ -146,30 +146,30 @@ fn ensure_removable(
     service: &str,
     backends: &Backends,
     servers: &[Server],
-    gone: &Server,
+    target: &Server,
 ) -> Result<(), Refusal> {
-    let others = || servers.iter().filter(|s| *s != gone && !s.removed && s.weight > 0);
-    let server = gone.text();
+    let others = || servers.iter().filter(|s| *s != target && !s.removed && s.weight > 0);
+    let server = target.text();
     // An IPv4 client cannot be forwarded to an IPv6-only server, except through a tunnel.
     let of = |version| move |s: &&Server| pool::serves(backends.method, s.address, version);
-    let served = || IpVersion::BOTH.into_iter().filter(|version| of(*version)(&gone));
+    let served = || IpVersion::BOTH.into_iter().filter(|version| of(*version)(&target));
     if !served().any(|version| others().any(|s| of(version)(&s))) {
         return Err(Refusal::Failed(format!(
             "{server} is the last server of {service} that accepts new connections; add another server or give one a \
              non-zero weight first"
         )));
     }
-    if !gone.healthy || gone.weight == 0 {
+    if !target.healthy || target.weight == 0 {
         return Ok(());
     }
     for version in served() {
-        let ill: Vec<String> =
+        let unhealthy: Vec<String> =
             others().filter(of(version)).filter(|s| !s.healthy).map(Server::text).collect();
-        if !ill.is_empty() && ill.len() == others().filter(of(version)).count() {
+        if !unhealthy.is_empty() && unhealthy.len() == others().filter(of(version)).count() {
             return Err(Refusal::Failed(format!(
                 "{server} is the last healthy server of {service} (the health check is failing on {}); fix that or add \
                  another server first",
-                ill.join(", ")
+                unhealthy.join(", ")
             )));
         }
     }
@@ -252,7 +252,7 @@ mod tests {
     fn rejects_draining_last_healthy_server() {
         let (web, changes) = (service(5), Changes::default());
         let drain = |server: &str, why: Option<&str>| {
-            let ill = Backend {
+            let unhealthy = Backend {
                 address: "10.0.0.2".into(),
                 port: Some(80),
                 weight: 1,
@@ -260,8 +260,8 @@ mod tests {
                 why: why.map(str::to_owned),
                 ..Backend::default()
             };
-            let told = Servers { listed: vec![ill], ..Servers::default() };
-            changes.clone().apply_command("a", &web, &told, server, BackendCommand::Drain)
+            let reported = Servers { listed: vec![unhealthy], ..Servers::default() };
+            changes.clone().apply_command("a", &web, &reported, server, BackendCommand::Drain)
         };
         let why = drain("10.0.0.1:8080", Some("no answer")).unwrap_err().to_string();
         assert!(why.contains("10.0.0.1:8080") && why.contains("failing on 10.0.0.2"), "{why}");
@@ -273,8 +273,9 @@ mod tests {
 
     #[test]
     fn full_table_prevents_drains_and_warns_of_other_changes() {
-        let told = Servers { table_full: true, ..Servers::default() };
-        let run = |command| Changes::default().apply_command("a", &service(5), &told, "10.0.0.2", command);
+        let reported = Servers { table_full: true, ..Servers::default() };
+        let run =
+            |command| Changes::default().apply_command("a", &service(5), &reported, "10.0.0.2", command);
         for command in [BackendCommand::Drain, BackendCommand::Weight(0), BackendCommand::Remove] {
             assert!(matches!(run(command), Err(Refusal::Failed(why)) if why.contains("table is full")));
         }

@@ -70,10 +70,10 @@ mod tests {
 
     #[test]
     fn reports_twice_then_periodically() {
-        let (mut told, start) = (ReportSchedule::default(), Time::default() + Duration::from_secs(100));
+        let (mut schedule, start) = (ReportSchedule::default(), Time::default() + Duration::from_secs(100));
         let mut at = |seconds, ports: &[u16]| -> usize {
             let all = ports.iter().map(|port| ("web".to_owned(), connection(*port, 1))).collect();
-            let messages = told.messages(start + Duration::from_secs(seconds), all);
+            let messages = schedule.messages(start + Duration::from_secs(seconds), all);
             messages.iter().map(|message| message.connections.len()).sum()
         };
         assert_eq!([at(0, &[1]), at(2, &[1, 2]), at(4, &[1, 2]), at(6, &[1, 2])], [1, 2, 1, 0]);

@@ -160,13 +160,14 @@ pub fn last_resort(backends: &Backends, servers: &[Server]) -> Option<String> {
     let takes = |version| {
         let of_version =
             || servers.iter().filter(|s| serves(backends.method, s.address, version) && !s.removed);
-        let none_is_well = of_version().next().is_some() && !of_version().any(|s| s.healthy && s.weight > 0);
+        let none_is_healthy =
+            of_version().next().is_some() && !of_version().any(|s| s.healthy && s.weight > 0);
         let sorry = backends.sorry.filter(|sorry| serves(backends.method, sorry.address, version));
         match sorry {
-            Some(sorry) if none_is_well || !has_quorum(backends, servers) => {
+            Some(sorry) if none_is_healthy || !has_quorum(backends, servers) => {
                 Some(format!("the sorry server {}", format_server(sorry.address, sorry.port)))
             }
-            None if none_is_well => Some("all servers, including unhealthy ones".to_owned()),
+            None if none_is_healthy => Some("all servers, including unhealthy ones".to_owned()),
             _ => None,
         }
     };
@@ -204,10 +205,10 @@ pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
     for version in IpVersion::BOTH {
         let serves = |address| serves(backends.method, address, version);
         let of_version = || servers.iter().filter(|s| serves(s.address));
-        let none_is_well = !of_version().any(|s| s.healthy && s.weight > 0);
-        let all_are_ill = none_is_well && of_version().any(|s| !s.removed);
+        let none_is_healthy = !of_version().any(|s| s.healthy && s.weight > 0);
+        let all_are_unhealthy = none_is_healthy && of_version().any(|s| !s.removed);
         let sorry = backends.sorry.filter(|sorry| serves(sorry.address));
-        if let Some(sorry) = sorry.filter(|_| all_are_ill || !has_quorum(backends, servers)) {
+        if let Some(sorry) = sorry.filter(|_| all_are_unhealthy || !has_quorum(backends, servers)) {
             // The sorry server may also be one of the regular servers.
             let is_sorry = |t: &Target| (t.address, t.port) == (sorry.address, sorry.port);
             let at = targets.iter().position(is_sorry).unwrap_or_else(|| {
@@ -224,7 +225,7 @@ pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
         let is_willing = |s: &Server| s.healthy && s.weight > 0 && s.feedback_percent > 0;
         let none_is_willing = !of_version().any(is_willing);
         for (server, target) in servers.iter().zip(&mut targets).filter(|(s, _)| serves(s.address)) {
-            *target.weight.get_mut(version) = match server.healthy || none_is_well {
+            *target.weight.get_mut(version) = match server.healthy || none_is_healthy {
                 true if none_is_willing => {
                     effective_weight(&Server { feedback_percent: 100, ..server.clone() })
                 }

@@ -138,12 +138,14 @@ impl Selector {
                 let key = server.key(service);
                 let check = health_check_for(service, (server.address, server.port));
                 let known = before.remove(&key);
-                let was_ill = self.previously_unhealthy.remove(&key);
+                let was_unhealthy = self.previously_unhealthy.remove(&key);
                 let health = check.map(|check| {
                     let rules = Rules { interval: check.interval, fall: check.fall, rise: check.rise };
                     match known.as_ref().and_then(|known| known.health.clone()) {
                         Some(health) => health.resume_with(rules, now),
-                        None if was_ill || self.continued => Health::with_state(rules, !was_ill, now),
+                        None if was_unhealthy || self.continued => {
+                            Health::with_state(rules, !was_unhealthy, now)
+                        }
                         None => Health::new(rules, now),
                     }
                 });
@@ -156,7 +158,7 @@ impl Selector {
                         Some(health) => health.resume_with(rules, now),
                         // Most servers are configured correctly, so assume that this one is healthy until a probe
                         // fails, unless it was unhealthy before.
-                        None => Health::with_state(rules, !was_ill, now),
+                        None => Health::with_state(rules, !was_unhealthy, now),
                     }
                 });
                 self.known.insert(key, ServerHealth { health, client_probe, ..known });
@@ -262,12 +264,13 @@ impl Selector {
                 let unhealthy = why.as_deref().filter(|_| is_fault);
                 // Do not report a server with weight 0 as unhealthy, and do not report it as recovered just because its
                 // weight is 0.
-                let is_told = server.weight > 0 || unhealthy.is_none();
-                if is_told && let Some(is_ill) = known.change_to_report(now, unhealthy.is_some()) {
-                    changed[usize::from(is_ill)].push((server.text(), unhealthy.map(str::to_owned)));
+                let is_reportable = server.weight > 0 || unhealthy.is_none();
+                if is_reportable && let Some(is_unhealthy) = known.change_to_report(now, unhealthy.is_some())
+                {
+                    changed[usize::from(is_unhealthy)].push((server.text(), unhealthy.map(str::to_owned)));
                 }
                 // The server's first check, or the resolution of its MAC address, may still be in progress.
-                let lasts = known.unhealthy_since.is_some_and(|(_, told)| told);
+                let lasts = known.unhealthy_since.is_some_and(|(_, is_reported)| is_reported);
                 untried |= why.is_some() && !lasts && server.weight > 0;
                 if why.is_some() {
                     all.unhealthy_servers.insert(key.clone());
@@ -295,9 +298,9 @@ impl Selector {
             // If no server is healthy, the fault may be on this host, so do not treat any as down.
             for server in servers.iter_mut().filter(|_| healthy > 0) {
                 let key = server.key(&service);
-                let is_ill = self.known.get(&key).is_some_and(|known| known.unhealthy_since.is_some());
+                let is_unhealthy = self.known.get(&key).is_some_and(|known| known.unhealthy_since.is_some());
                 let is_silent = matches!(server.address, ServerAddress::Ip(ip) if heard.silent.contains(&ip));
-                server.down = is_silent || is_ill && !server.healthy && !backends.inhibit_on_failure;
+                server.down = is_silent || is_unhealthy && !server.healthy && !backends.inhibit_on_failure;
                 all.down.extend(server.down.then_some(key));
             }
             // Wait until every server has been checked. The other directors already know all of them, so with a partial
@@ -322,14 +325,14 @@ impl Selector {
                 true => drop(self.below_quorum.remove(&service.name)),
                 false => drop(self.below_quorum.insert(service.name.clone())),
             }
-            let is_ill = begins || !has_quorum;
-            all.unhealthy.insert(service.name.clone(), Some(why).filter(|_| is_ill));
+            let is_unhealthy = begins || !has_quorum;
+            all.unhealthy.insert(service.name.clone(), Some(why).filter(|_| is_unhealthy));
             let Meter { total, per_second, .. } = self.meters.for_service(&service.name);
             let deviations = self.changes.deviations(&service);
             let uses_table = backends.method == Method::Direct && backends.effective_engine() == Engine::Nft;
             let table_full = uses_table && self.overflow.is_full(now);
-            let told = Servers { listed, deviations, last_resort, table_full, traffic: total, per_second };
-            all.servers.insert(service.name.clone(), told);
+            let status = Servers { listed, deviations, last_resort, table_full, traffic: total, per_second };
+            all.servers.insert(service.name.clone(), status);
             all.targets.insert(service.name.clone(), targets);
         }
         all
@@ -380,12 +383,12 @@ mod tests {
         );
         let mut now = Time::default() + Duration::from_secs(100);
         selector.checks(now);
-        let mut is_sorry = |well: [bool; 3]| {
+        let mut is_sorry = |is_healthy: [bool; 3]| {
             // Advance the clock far enough that no server counts as flapping.
             now = now + Duration::from_secs(3600);
-            for (last, well) in (1..).zip(well) {
+            for (last, is_healthy) in (1..).zip(is_healthy) {
                 let key = ("web".to_owned(), format!("10.0.0.{last}"));
-                let result = if well { Ok(()) } else { Err("no".into()) };
+                let result = if is_healthy { Ok(()) } else { Err("no".into()) };
                 selector.record_check(&key, result, None, now);
             }
             let none = &BTreeSet::new();

@@ -36,17 +36,17 @@ pub struct ServerHealth {
 impl ServerHealth {
     /// Returns the health change to report to operators now, if any: `true` for unhealthy and `false` for healthy.
     /// Brief failures are not reported, because it takes a moment to resolve a new server's MAC address.
-    pub fn change_to_report(&mut self, now: Time, ill: bool) -> Option<bool> {
-        match (&mut self.unhealthy_since, ill) {
+    pub fn change_to_report(&mut self, now: Time, is_unhealthy: bool) -> Option<bool> {
+        match (&mut self.unhealthy_since, is_unhealthy) {
             (None, true) => self.unhealthy_since = Some((now, false)),
-            (Some((since, told @ false)), true) if now.since(*since) >= REPORT_DELAY => {
-                *told = true;
+            (Some((since, is_reported @ false)), true) if now.since(*since) >= REPORT_DELAY => {
+                *is_reported = true;
                 return Some(true);
             }
-            (Some((_, told)), false) => {
-                let told = *told;
+            (Some((_, is_reported)), false) => {
+                let is_reported = *is_reported;
                 self.unhealthy_since = None;
-                return told.then_some(false);
+                return is_reported.then_some(false);
             }
             _ => {}
         }

@@ -37,7 +37,7 @@ fn traffic([connections, packets_in, bytes_in, packets_out, bytes_out]: Numbers)
 }
 
 /// Returns this director's statistics for the other directors, split into message-sized chunks.
-pub fn local_shares(told: &BTreeMap<String, Servers>) -> Vec<Vec<Share>> {
+pub fn local_shares(services: &BTreeMap<String, Servers>) -> Vec<Vec<Share>> {
     let share = |(service, backend): (&String, &Backend)| Share {
         service: service.clone(),
         address: backend.address.clone(),
@@ -47,7 +47,7 @@ pub fn local_shares(told: &BTreeMap<String, Servers>) -> Vec<Vec<Share>> {
         per_second: numbers(&backend.per_second),
     };
     let servers =
-        told.iter().flat_map(|(service, of)| of.listed.iter().map(move |backend| (service, backend)));
+        services.iter().flat_map(|(service, of)| of.listed.iter().map(move |backend| (service, backend)));
     let all: Vec<Share> = servers.map(share).collect();
     all.chunks(MAX_PER_MESSAGE).map(<[Share]>::to_vec).collect()
 }
@@ -71,10 +71,10 @@ impl PeerShares {
 
     /// Returns the hosts among `hosts` that have not reported recently.
     pub fn missing_hosts<'a>(&self, now: Time, hosts: impl Iterator<Item = &'a str>) -> Vec<String> {
-        let told = |host: &str| {
+        let has_reported = |host: &str| {
             self.0.iter().any(|((from, ..), (at, _))| from == host && now.since(*at) < REPORT_TTL)
         };
-        hosts.filter(|host| !told(host)).map(str::to_owned).collect()
+        hosts.filter(|host| !has_reported(host)).map(str::to_owned).collect()
     }
 
     /// Returns the sum of this director's statistics and those reported by `hosts`.

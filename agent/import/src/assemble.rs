@@ -51,7 +51,7 @@ pub(crate) struct Source {
     pub(crate) port_offset: u16,
     pub(crate) general: GlobalSettings,
     /// Settings that are missing from the file and that the operator has to fill in.
-    pub(crate) asked: Vec<Note>,
+    pub(crate) to_fill_in: Vec<Note>,
     pub(crate) lost: Vec<Note>,
     pub(crate) unknown: Vec<Note>,
 }
@@ -59,8 +59,8 @@ pub(crate) struct Source {
 impl Source {
     /// Adds a note about a value to fill in, unless the same note already exists for another line.
     pub(crate) fn add_placeholder_once(&mut self, note: Note) {
-        if !self.asked.iter().any(|asked| asked.what == note.what) {
-            self.asked.push(note);
+        if !self.to_fill_in.iter().any(|known| known.what == note.what) {
+            self.to_fill_in.push(note);
         }
     }
 }
@@ -135,11 +135,11 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
         interface,
         port_offset,
         mut general,
-        asked,
+        to_fill_in,
         mut lost,
         mut unknown,
     } = source;
-    let mut placeholders = asked;
+    let mut placeholders = to_fill_in;
     let names_vips = !vips.is_empty();
     let services = dedup_services(services, &elsewhere, &mut lost);
     let named: HashSet<IpAddr> = vips.iter().map(|(_, address)| *address).collect();

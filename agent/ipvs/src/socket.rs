@@ -70,8 +70,8 @@ impl Ipvs {
         socket.bind_auto().map_err(failed)?;
         socket.connect(&SocketAddr::new(0, 0)).map_err(failed)?;
         let mut ipvs = Ipvs { socket, family: CONTROL, sequence: 0 };
-        let ask = Message::new(GET_FAMILY, |w: &mut Writer| w.text(FAMILY_NAME, "IPVS"));
-        let answers = match ipvs.request(&ask, 0) {
+        let family_request = Message::new(GET_FAMILY, |w: &mut Writer| w.text(FAMILY_NAME, "IPVS"));
+        let answers = match ipvs.request(&family_request, 0) {
             Err(Failure::Kernel(Errno::ENOENT)) => return Err(Error::NoIpvs),
             other => other.map_err(|failure| failure.into_error("look up the IPVS netlink family"))?,
         };

@@ -150,9 +150,9 @@ mod tests {
 
     /// Returns a host's replies to a request for `slices`. `of` gives the number of connections in each slice.
     fn replies(slices: &[u32], of: &[(u32, u32)]) -> Vec<PeerMessage> {
-        let asked = [("dns".into(), slices.iter().copied().collect())].into();
+        let requested = [("dns".into(), slices.iter().copied().collect())].into();
         let list = |&(slice, many)| (("dns".into(), slice), (0..many).map(|n| client(slice, n)).collect());
-        messages(ROUND, &asked, &of.iter().map(list).collect())
+        messages(ROUND, &requested, &of.iter().map(list).collect())
     }
 
     #[test]

@@ -96,7 +96,7 @@ pub struct ConntrackScanner {
     /// Earliest time at which the next scan may start, even if it is urgent.
     not_before: Time,
     running: bool,
-    pub living: Option<LiveConnectionsBySlice>,
+    pub live: Option<LiveConnectionsBySlice>,
     failed: bool,
     /// The VIPs whose receiver cannot relay to this host.
     stranded_vips: BTreeSet<IpAddr>,
@@ -107,14 +107,14 @@ impl ConntrackScanner {
         let (done, results) = mpsc::unbounded_channel();
         let (scans, inbox) = std::sync::mpsc::channel();
         crate::util::runtime::thread("scanner", move || scan_all(&inbox, &done))?;
-        let (due, not_before, living, stranded_vips) = (None, Time(0), None, BTreeSet::new());
+        let (due, not_before, live, stranded_vips) = (None, Time(0), None, BTreeSet::new());
         Ok(ConntrackScanner {
             scans,
             results,
             due,
             not_before,
             running: false,
-            living,
+            live,
             failed: false,
             stranded_vips,
         })
@@ -128,7 +128,7 @@ impl ConntrackScanner {
     pub fn schedule_if_needed(&mut self, node: &Node) {
         if node.moving_slices().values().all(BTreeMap::is_empty) {
             self.due = None;
-            self.living = None;
+            self.live = None;
         } else if self.due.is_none() && !self.running {
             self.due = Some(clock::now() + FIRST);
         }
@@ -176,9 +176,9 @@ impl ConntrackScanner {
             );
         }
         self.failed = found.is_none();
-        let (living, clients) = found?;
-        let scan = for_core(at, &living, node);
-        self.living = Some(living);
+        let (live, clients) = found?;
+        let scan = for_core(at, &live, node);
+        self.live = Some(live);
         Some((scan, clients))
     }
 }
@@ -242,7 +242,7 @@ fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSende
                 stranded.reset(rules, &config.vips, &mut connections, slice);
             }
             let clients = with_clients.then(|| (id, clients(&connections, slice)));
-            (living(&connections, slice), clients)
+            (live(&connections, slice), clients)
         });
         if done.send((at, found)).is_err() {
             return;
@@ -258,16 +258,13 @@ fn is_from_outside(vips: &[IpAddr], own: &BTreeSet<IpAddr>, (client, to): (IpAdd
 }
 
 /// Aggregates the live connections by service and slice.
-fn living(
-    connections: &[Connection],
-    place: impl Fn(&Connection) -> (String, u32),
-) -> LiveConnectionsBySlice {
-    let mut living = LiveConnectionsBySlice::new();
+fn live(connections: &[Connection], place: impl Fn(&Connection) -> (String, u32)) -> LiveConnectionsBySlice {
+    let mut live = LiveConnectionsBySlice::new();
     for connection in connections.iter().filter(|c| c.is_live()) {
-        let found = living.entry(place(connection)).or_default();
+        let found = live.entry(place(connection)).or_default();
         found.add(connection.age, SocketAddr::new(connection.client, connection.client_port));
     }
-    living
+    live
 }
 
 fn clients(connections: &[Connection], place: impl Fn(&Connection) -> (String, u32)) -> Clients {
@@ -294,10 +291,10 @@ fn service_and_slice(config: &ClusterConfig, seed: u32, connection: &Connection)
     (service.to_owned(), slice)
 }
 
-fn for_core(at: Time, living: &LiveConnectionsBySlice, node: &Node) -> ConntrackScan {
+fn for_core(at: Time, live: &LiveConnectionsBySlice, node: &Node) -> ConntrackScan {
     let mut alive = Claims::new();
     let mut left = RemainingConnections::default();
-    for ((service, slice), found) in living {
+    for ((service, slice), found) in live {
         alive.entry(service.clone()).or_default().insert(*slice);
         if node.moving_slices().get(service).is_some_and(|slices| slices.contains_key(slice)) {
             left.connections += found.count;

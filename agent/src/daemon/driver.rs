@@ -138,8 +138,8 @@ impl Driver {
                 () = until(self.real_servers.due()) => self.sync_next_host(),
                 news = self.real_servers.next_update(), if is_installed => {
                     let now = self.now();
-                    for (service, ill) in self.real_servers.handle_update(news, self.context.warnings.events())? {
-                        self.agent.set_forwarding_failure(now, service, ill);
+                    for (service, failure) in self.real_servers.handle_update(news, self.context.warnings.events())? {
+                        self.agent.set_forwarding_failure(now, service, failure);
                     }
                     self.notify_directors();
                 }

@@ -282,8 +282,8 @@ mod tests {
     fn host_up_is_reported_once_per_outage() {
         let mut log = EventLog::new(Events::new("c", "me"));
         let alive = |incarnation| Event::HostAlive { host: "b".into(), incarnation };
-        let gone = Event::HostDown { host: "b".into(), silent_ms: 900 };
-        for event in [alive(1), alive(2), gone, alive(3)] {
+        let down = Event::HostDown { host: "b".into(), silent_ms: 900 };
+        for event in [alive(1), alive(2), down, alive(3)] {
             log.record(Time(0), &event);
         }
         let kinds: Vec<Kind> = reported(&log).into_iter().map(|(kind, ..)| kind).collect();

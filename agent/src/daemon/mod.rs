@@ -87,7 +87,7 @@ struct Endpoints {
     configs: Configs,
     /// Whether the config file differs from the active configuration and still has to be reloaded.
     unread: bool,
-    questions: mpsc::Receiver<server::ControlRequest>,
+    control_requests: mpsc::Receiver<server::ControlRequest>,
     signals: Signals,
     files: RunFiles,
     real_servers: RealServers,
@@ -137,7 +137,7 @@ pub async fn run(
     };
     let name = configs.start_params().cluster.config;
     let (socket, incoming) = open_socket(&context, &configs).await?;
-    let questions = server::open(run_dir, events)?;
+    let control_requests = server::open(run_dir, events)?;
     let (signals, mut restart) = (Signals::open()?, RestartWatch::open()?);
 
     let mut file = CheckpointFile::new(run_dir, &context.host.name, name, warnings.clone());
@@ -170,7 +170,7 @@ pub async fn run(
                 incoming,
                 configs,
                 unread,
-                questions,
+                control_requests,
                 signals,
                 files,
                 real_servers,
@@ -230,7 +230,7 @@ async fn serve(
         incoming,
         configs,
         unread,
-        questions,
+        control_requests,
         signals,
         mut files,
         real_servers,
@@ -284,7 +284,7 @@ async fn serve(
     let path = kernel.spawn_monitor(known.clone());
     let (frame_watch, frames) = frame_watch::open(path.clone(), config.timing.heartbeat, &context.warnings)?;
     let alarm = Alarm::new().map_err(cannot!("create a timer"))?;
-    let sources = NoticeSources { bodies: spread_bodies, frames, path, commits, questions, signals };
+    let sources = NoticeSources { bodies: spread_bodies, frames, path, commits, control_requests, signals };
     let inputs = Inputs { alarm, incoming, gossip_in, notices: sources.merge(anti_entropy.terminated()) };
     let transports = Transports::new(socket, anti_entropy, beacon, frame_watch, context.warnings.clone());
     let housekeeping = Housekeeping::new(clock::now(), &context, &agent, continued)?;

@@ -94,9 +94,9 @@ impl RealServers {
         if let Some((mut saved, forwarded)) = self.saved.take() {
             saved.changes = self.changes.clone();
             saved.continued = continued;
-            let tell = Box::new(kernel.netfilter.forward_updater());
+            let updater = Box::new(kernel.netfilter.forward_updater());
             self.worker =
-                Some(worker::start(self.run_dir.clone(), saved, forwarded, tell, self.table.clone())?);
+                Some(worker::start(self.run_dir.clone(), saved, forwarded, updater, self.table.clone())?);
             for (service, by) in engine::describe_all(config) {
                 tracing::info!("{service} is forwarded by {by}");
             }
@@ -204,12 +204,12 @@ impl RealServers {
                 };
             why.map_or(Ok(()), |why| Err(usage!("{ip} is a host of this cluster, {why}")))?;
         }
-        let told = self.for_service(&service.name);
+        let reported = self.for_service(&service.name);
         let me = &context.host.name;
-        let said = self.changes.apply_command(me, service, &told, &request.server, request.command)?;
-        tracing::info!("operator command: {said}");
+        let reply = self.changes.apply_command(me, service, &reported, &request.server, request.command)?;
+        tracing::info!("operator command: {reply}");
         self.instruct(Instruction::Changes(self.changes.clone()));
-        Ok(said)
+        Ok(reply)
     }
 
     /// Merges the runtime changes received from another host.

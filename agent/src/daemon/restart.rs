@@ -66,10 +66,10 @@ impl Restart {
 
 /// Replies to the operator with the reason why the restart was rejected.
 pub fn refuse(answer: ReplySender, why: Failure) {
-    let said = format!("{why}; the current agent keeps running");
+    let message = format!("{why}; the current agent keeps running");
     let _ = answer.send(Err(match why.code() {
-        2 => Failure::usage(said),
-        _ => Failure::failed(said),
+        2 => Failure::usage(message),
+        _ => Failure::failed(message),
     }));
 }
 

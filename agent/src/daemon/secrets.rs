@@ -14,13 +14,13 @@ use crate::util::error::Result;
 /// The secrets that a live host uses and accepts.
 struct Peer<'a> {
     name: &'a str,
-    speaks: PeerSecrets,
+    peer_secrets: PeerSecrets,
 }
 
 impl Peer<'_> {
     /// Whether the host is known to accept a secret.
     fn accepts(&self, id: SecretId) -> bool {
-        self.speaks.last == Some(id) || self.speaks.accepts.contains(&id)
+        self.peer_secrets.last == Some(id) || self.peer_secrets.accepts.contains(&id)
     }
 }
 
@@ -29,7 +29,7 @@ pub fn validate(
     context: &Context,
     secrets: &Secrets,
     status: &Status,
-    speaks: &HashMap<String, PeerSecrets>,
+    peer_secrets: &HashMap<String, PeerSecrets>,
 ) -> Result<()> {
     let path = context.secret_path();
     let shown = path.display();
@@ -40,8 +40,8 @@ pub fn validate(
              seed"
         ));
     }
-    let living = live_peers(status, &context.host.name, speaks);
-    let unheard = cut_off(&context.secrets.ids(), &secrets.ids(), &living);
+    let live = live_peers(status, &context.host.name, peer_secrets);
+    let unheard = cut_off(&context.secrets.ids(), &secrets.ids(), &live);
     if *secrets != context.secrets && !unheard.is_empty() {
         return Err(usage!(
             "loading {shown} would cut this host off from {0}, because the file lacks the secret in use there; nothing \
@@ -63,36 +63,47 @@ pub fn describe_accepted(secrets: &Secrets) -> String {
 }
 
 /// Describes the progress of a secret rotation and the next step.
-pub fn problem(context: &Context, status: &Status, speaks: &HashMap<String, PeerSecrets>) -> Option<Problem> {
+pub fn problem(
+    context: &Context,
+    status: &Status,
+    peer_secrets: &HashMap<String, PeerSecrets>,
+) -> Option<Problem> {
     let me = &context.host.name;
     let dead = status.hosts.iter().filter(|h| h.name != *me && !h.alive);
     let (accepted, file) = (context.secrets.ids(), context.secret_path().display().to_string());
-    let stage = stage(&accepted, &live_peers(status, me, speaks), dead.map(|h| h.name.clone()).collect())?;
+    let stage =
+        stage(&accepted, &live_peers(status, me, peer_secrets), dead.map(|h| h.name.clone()).collect())?;
     Some(Condition::SecretRotation { accepted, file, stage }.into())
 }
 
-fn live_peers<'a>(status: &'a Status, me: &str, speaks: &HashMap<String, PeerSecrets>) -> Vec<Peer<'a>> {
+fn live_peers<'a>(
+    status: &'a Status,
+    me: &str,
+    peer_secrets: &HashMap<String, PeerSecrets>,
+) -> Vec<Peer<'a>> {
     let others = status.hosts.iter().filter(|h: &&HostStatus| h.name != me && h.alive);
-    let peer =
-        |h: &'a HostStatus| Peer { name: &h.name, speaks: speaks.get(&h.name).cloned().unwrap_or_default() };
+    let peer = |h: &'a HostStatus| Peer {
+        name: &h.name,
+        peer_secrets: peer_secrets.get(&h.name).cloned().unwrap_or_default(),
+    };
     others.map(peer).collect()
 }
 
 /// Returns the live hosts that would be cut off, because they would share no secret with this host or are still sending
 /// with one that it would drop. A host whose secrets are unknown is safe only if all current secrets are kept.
-fn cut_off<'a>(before: &[SecretId], ours: &[SecretId], living: &[Peer<'a>]) -> Vec<&'a str> {
-    let common = |peer: &Peer<'_>| match peer.speaks.last {
+fn cut_off<'a>(before: &[SecretId], ours: &[SecretId], live: &[Peer<'a>]) -> Vec<&'a str> {
+    let common = |peer: &Peer<'_>| match peer.peer_secrets.last {
         Some(last) => ours.contains(&last),
         None => before.iter().all(|id| ours.contains(id)),
     };
-    living.iter().filter(|peer| !common(peer)).map(|peer| peer.name).collect()
+    live.iter().filter(|peer| !common(peer)).map(|peer| peer.name).collect()
 }
 
 /// Returns the stage of a secret rotation, if one is in progress.
-fn stage(ours: &[SecretId], living: &[Peer<'_>], down: Vec<String>) -> Option<RotationStage> {
+fn stage(ours: &[SecretId], live: &[Peer<'_>], down: Vec<String>) -> Option<RotationStage> {
     let peers = |matches: &dyn Fn(&Peer<'_>) -> bool| {
         let hosts: Vec<String> =
-            living.iter().filter(|peer| matches(peer)).map(|peer| peer.name.into()).collect();
+            live.iter().filter(|peer| matches(peer)).map(|peer| peer.name.into()).collect();
         Some(hosts).filter(|hosts| !hosts.is_empty())
     };
     let is_unknown = |id: &SecretId| !ours.contains(id);
@@ -100,13 +111,13 @@ fn stage(ours: &[SecretId], living: &[Peer<'_>], down: Vec<String>) -> Option<Ro
         let not_loaded =
             peers(&|peer| !peer.accepts(new)).map(|hosts| RotationStage::NotLoadedOnPeers { hosts });
         let in_use =
-            peers(&|peer| peer.speaks.last != Some(new)).map(|hosts| RotationStage::OldInUse { hosts });
+            peers(&|peer| peer.peer_secrets.last != Some(new)).map(|hosts| RotationStage::OldInUse { hosts });
         return not_loaded.or(in_use).or(Some(RotationStage::ReadyToDrop { down }));
     }
-    if let Some(hosts) = peers(&|peer| peer.speaks.accepts.first().is_some_and(is_unknown)) {
+    if let Some(hosts) = peers(&|peer| peer.peer_secrets.accepts.first().is_some_and(is_unknown)) {
         return Some(RotationStage::NotLoadedHere { hosts });
     }
-    peers(&|peer| peer.speaks.accepts.iter().any(is_unknown))
+    peers(&|peer| peer.peer_secrets.accepts.iter().any(is_unknown))
         .map(|hosts| RotationStage::NotDroppedOnPeers { hosts })
 }
 
@@ -125,53 +136,56 @@ mod tests {
     fn peer<'a>(name: &'a str, last: u8, accepts: &[u8]) -> Peer<'a> {
         Peer {
             name,
-            speaks: PeerSecrets { last: Some(id(last)), accepts: accepts.iter().map(|&n| id(n)).collect() },
+            peer_secrets: PeerSecrets {
+                last: Some(id(last)),
+                accepts: accepts.iter().map(|&n| id(n)).collect(),
+            },
         }
     }
 
     #[test]
     fn lists_hosts_that_would_be_cut_off() {
-        let living = [peer("a", 1, &[2, 1]), peer("b", 1, &[1]), peer("c", 2, &[2, 1]), peer("d", 1, &[])];
+        let live = [peer("a", 1, &[2, 1]), peer("b", 1, &[1]), peer("c", 2, &[2, 1]), peer("d", 1, &[])];
         let [one, two, both] = [&[id(1)][..], &[id(2)], &[id(2), id(1)]];
-        assert!(cut_off(one, both, &living).is_empty());
-        assert_eq!(cut_off(both, two, &living), ["a", "b", "d"]);
-        assert_eq!(cut_off(both, one, &living), ["c"]);
+        assert!(cut_off(one, both, &live).is_empty());
+        assert_eq!(cut_off(both, two, &live), ["a", "b", "d"]);
+        assert_eq!(cut_off(both, one, &live), ["c"]);
         assert!(cut_off(both, two, &[peer("c", 2, &[2])]).is_empty());
         assert!(cut_off(one, two, &[]).is_empty());
         // A host whose messages only arrive indirectly, through other hosts.
-        let unknown = || Peer { name: "e", speaks: PeerSecrets::default() };
+        let unknown = || Peer { name: "e", peer_secrets: PeerSecrets::default() };
         assert!(cut_off(one, both, &[unknown()]).is_empty());
         assert_eq!(cut_off(both, two, &[unknown()]), ["e"]);
     }
 
     #[test]
     fn each_rotation_stage_reports_next_step() {
-        let told = |ours: &[u8], living: &[Peer<'_>], dead: &[&str]| {
+        let warning = |ours: &[u8], live: &[Peer<'_>], dead: &[&str]| {
             let ours: Vec<_> = ours.iter().map(|&n| id(n)).collect();
-            let stage = stage(&ours, living, dead.iter().map(ToString::to_string).collect())?;
+            let stage = stage(&ours, live, dead.iter().map(ToString::to_string).collect())?;
             let text = Condition::SecretRotation { accepted: ours, file: "key".into(), stage }.text();
             Some(format!("{} -> {}", text.what, text.advice))
         };
-        assert_eq!(told(&[1], &[peer("a", 1, &[1]), peer("b", 1, &[])], &["c"]), None);
-        let says = |told: Option<String>, words: &[&str]| {
-            let told = told.unwrap();
-            words.iter().for_each(|word| assert!(told.contains(word), "{word}: {told}"));
+        assert_eq!(warning(&[1], &[peer("a", 1, &[1]), peer("b", 1, &[])], &["c"]), None);
+        let assert_contains = |message: Option<String>, words: &[&str]| {
+            let message = message.unwrap();
+            words.iter().for_each(|word| assert!(message.contains(word), "{word}: {message}"));
         };
         // First only another host has the new secret, and then only this host has it.
-        says(
-            told(&[1], &[peer("a", 1, &[2, 1]), peer("b", 1, &[1])], &[]),
+        assert_contains(
+            warning(&[1], &[peer("a", 1, &[2, 1]), peer("b", 1, &[1])], &[]),
             &["copy the secret file from a to key on this host"],
         );
-        says(
-            told(&[2, 1], &[peer("a", 1, &[1]), peer("b", 2, &[2, 1])], &[]),
+        assert_contains(
+            warning(&[2, 1], &[peer("a", 1, &[1]), peer("b", 2, &[2, 1])], &[]),
             &["02020202 has not been loaded on a", "copy key from this host to a"],
         );
-        says(told(&[2, 1], &[peer("a", 1, &[2, 1])], &[]), &["01010101 is still used by a"]);
-        says(
-            told(&[2, 1], &[peer("a", 2, &[2, 1]), peer("b", 2, &[2])], &["c"]),
+        assert_contains(warning(&[2, 1], &[peer("a", 1, &[2, 1])], &[]), &["01010101 is still used by a"]);
+        assert_contains(
+            warning(&[2, 1], &[peer("a", 2, &[2, 1]), peer("b", 2, &[2])], &["c"]),
             &["all running hosts use 02020202", "keygen --drop key", "also copy it to c (currently down)"],
         );
         // This host has dropped the old secret, but another host has not.
-        says(told(&[2], &[peer("a", 2, &[2, 1])], &[]), &["copy key from this host to a"]);
+        assert_contains(warning(&[2], &[peer("a", 2, &[2, 1])], &[]), &["copy key from this host to a"]);
     }
 }

@@ -81,12 +81,12 @@ mod tests {
 
     #[test]
     fn docs_list_every_slice_state() {
-        let mut told: Vec<String> = PAGE
+        let mut documented: Vec<String> = PAGE
             .lines()
             .filter_map(|line| Some(line.strip_prefix("| *")?.split_once("* |")?.0.to_owned()))
             .collect();
-        told.sort();
-        assert_eq!(states(CORE), told, "the core's");
-        assert_eq!(states(RULES), told, "the rules'");
+        documented.sort();
+        assert_eq!(states(CORE), documented, "the core's");
+        assert_eq!(states(RULES), documented, "the rules'");
     }
 }

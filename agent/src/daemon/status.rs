@@ -236,8 +236,8 @@ impl Snapshot<'_> {
             moving.flat_map(|(service, slices)| slices.iter().map(move |(s, at)| (service, *s, *at)));
         slices
             .map(|(service, slice, since)| {
-                let living = self.scanner.living.as_ref();
-                let found = living.map(|l| l.get(&(service.clone(), slice)).cloned().unwrap_or_default());
+                let live = self.scanner.live.as_ref();
+                let found = live.map(|l| l.get(&(service.clone(), slice)).cloned().unwrap_or_default());
                 MovingSlice {
                     service: service.clone(),
                     slice,

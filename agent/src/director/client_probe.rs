@@ -65,16 +65,13 @@ pub fn build_probe(
 /// Sends all probes, each on the interface with the given index, and returns whether each server replied. Blocks until
 /// the results are known.
 pub fn send_probes(
-    questions: BTreeMap<u32, Vec<Probe>>,
+    probes: BTreeMap<u32, Vec<Probe>>,
     gateway: Option<MacAddr>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Vec<(Key, bool)> {
-    let on = |(device, questions): (u32, Vec<Probe>)| {
-        match handshake::probe_servers(device, gateway, &questions, patience.clamp(MIN_TIMEOUT, MAX_TIMEOUT))
-        {
-            Ok(answered) => {
-                questions.into_iter().map(|q| (q.key.clone(), answered.contains(&q.key))).collect()
-            }
+    let on = |(device, probes): (u32, Vec<Probe>)| {
+        match handshake::probe_servers(device, gateway, &probes, timeout.clamp(MIN_TIMEOUT, MAX_TIMEOUT)) {
+            Ok(answered) => probes.into_iter().map(|q| (q.key.clone(), answered.contains(&q.key))).collect(),
             // This is a local error, which says nothing about the servers.
             Err(error) => {
                 tracing::debug!("cannot probe real servers through the forwarding path: {error}");
@@ -83,8 +80,8 @@ pub fn send_probes(
         }
     };
     std::thread::scope(|scope| {
-        let asked: Vec<_> = questions.into_iter().map(|one| scope.spawn(move || on(one))).collect();
-        asked.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect()
+        let threads: Vec<_> = probes.into_iter().map(|one| scope.spawn(move || on(one))).collect();
+        threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect()
     })
 }
 
@@ -102,9 +99,9 @@ mod tests {
         let service = &config.services[0];
         let servers = pool::configured(service.backends.as_ref().unwrap());
         let mac = MacAddr([2, 0, 0, 0, 0, 1]);
-        let question = |server| build_probe(service, &config.vips, server, Some(&mac), &Hosts::default());
-        let told = |q: Probe| (q.at.to_string(), format!("{:?}", q.path));
-        servers.iter().filter_map(question).map(told).collect()
+        let probe_of = |server| build_probe(service, &config.vips, server, Some(&mac), &Hosts::default());
+        let describe = |q: Probe| (q.at.to_string(), format!("{:?}", q.path));
+        servers.iter().filter_map(probe_of).map(describe).collect()
     }
 
     #[test]
@@ -119,20 +116,20 @@ mod tests {
 
     #[test]
     fn builds_probe_for_each_forwarding_method() {
-        let told = |at: &str, way: &str| (at.to_owned(), way.to_owned());
+        let describe = |at: &str, way: &str| (at.to_owned(), way.to_owned());
         let servers = "servers: [{ address: 10.0.0.1 }, { address: local }, { address: \"2001:db8:1::1\" }]";
         assert_eq!(
             probes(&format!("method: nat, {servers}")),
-            [told("10.0.0.1:80", "Routed(192.0.0.8)"), told("[2001:db8:1::1]:80", "Routed(100::8)")]
+            [describe("10.0.0.1:80", "Routed(192.0.0.8)"), describe("[2001:db8:1::1]:80", "Routed(100::8)")]
         );
         assert_eq!(
             probes(&format!("method: nat, test_client: 10.1.0.9, {servers}")),
-            [told("10.0.0.1:80", "Routed(10.1.0.9)"), told("[2001:db8:1::1]:80", "Routed(100::8)")]
+            [describe("10.0.0.1:80", "Routed(10.1.0.9)"), describe("[2001:db8:1::1]:80", "Routed(100::8)")]
         );
         assert!(probes(&format!("method: nat, snat: true, {servers}")).is_empty());
         assert_eq!(
             probes(&format!("method: tunnel, tunnel: {{ type: gre }}, {servers}")),
-            [told("192.0.2.25:80", "Tunnelled(Gre)"), told("[2001:db8::25]:80", "Tunnelled(Gre)")]
+            [describe("192.0.2.25:80", "Tunnelled(Gre)"), describe("[2001:db8::25]:80", "Tunnelled(Gre)")]
         );
     }
 }

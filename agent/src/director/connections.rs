@@ -88,10 +88,10 @@ pub fn count(
     if with(Method::Direct).next().is_some() {
         let forwarded = rules.forwarded_connections()?;
         full_percent = forwarded.full_percent;
-        let living = forwarded.connections.into_iter().map(|kept| (kept, true));
+        let current = forwarded.connections.into_iter().map(|kept| (kept, true));
         // Other directors also need to know about closing connections, because their servers may still be sending.
         let ending = forwarded.ending.into_iter().map(|kept| (kept, false));
-        for (kept, lives) in living.chain(ending) {
+        for (kept, lives) in current.chain(ending) {
             let is_it = |server: &Server| forwards::server_id(server.address, server.port) == kept.server;
             add(Method::Direct, kept, lives, &is_it);
         }
@@ -148,22 +148,22 @@ pub fn add_ipvs_usage(
 
 /// Deletes the conntrack entries for unhealthy servers. Otherwise conntrack would keep sending a client's datagrams to
 /// the server that received the first one, and a client connecting to a failed server would keep retrying that server.
-/// `gone` holds the servers that are down, whose established connections are deleted too.
+/// `down` holds the servers that are down, whose established connections are deleted too.
 pub fn flush_unhealthy_servers(
     services: &[(Service, Vec<Server>)],
     vips: &[IpAddr],
-    (ill, gone): (&BTreeSet<Key>, &BTreeSet<Key>),
+    (unhealthy, down): (&BTreeSet<Key>, &BTreeSet<Key>),
 ) -> Result<(), Error> {
     let mut lost = Vec::new();
     for (service, servers) in services {
         let nat = service.backends.as_ref().is_some_and(|backends| backends.method == Method::Nat);
-        let is_ill = |server: &&Server| server.removed || ill.contains(&server.key(service));
+        let is_unhealthy = |server: &&Server| server.removed || unhealthy.contains(&server.key(service));
         // If all servers are unhealthy, they keep receiving traffic as if they were healthy.
-        if !nat || servers.iter().all(|server| is_ill(&server)) {
+        if !nat || servers.iter().all(|server| is_unhealthy(&server)) {
             continue;
         }
-        lost.extend(servers.iter().filter(is_ill).filter_map(|server| {
-            let all = gone.contains(&server.key(service));
+        lost.extend(servers.iter().filter(is_unhealthy).filter_map(|server| {
+            let all = down.contains(&server.key(service));
             Some(FailedServer { address: pool::ip(server.address)?, port: server.port, all })
         }));
     }

@@ -217,18 +217,18 @@ mod tests {
             "{ address: 10.0.0.1 }, { address: 10.0.0.2, weight: 3 }, { address: 10.0.0.3, weight: 2 }";
         let service = &example::web(&format!("method: nat, servers: [{servers}]"));
         let backends = service.backends.as_ref().unwrap();
-        let slots = |ill: Option<usize>| {
+        let slots = |unhealthy: Option<usize>| {
             let mut servers = pool::configured(backends);
-            ill.into_iter().for_each(|ill| servers[ill].healthy = false);
+            unhealthy.into_iter().for_each(|unhealthy| servers[unhealthy].healthy = false);
             let targets = pool::targets(backends, &servers);
             forward(&[], service, &targets, &Hosts::default(), &Neighbours::new()).unwrap().slots4
         };
         let all = slots(None);
-        for ill in 0..3 {
-            let without = slots(Some(ill));
+        for unhealthy in 0..3 {
+            let without = slots(Some(unhealthy));
             let moved = all.iter().zip(&without).filter(|(before, after)| before != after);
-            assert!(moved.clone().all(|(before, _)| usize::from(*before) == ill));
-            assert!(without.iter().all(|server| usize::from(*server) != ill));
+            assert!(moved.clone().all(|(before, _)| usize::from(*before) == unhealthy));
+            assert!(without.iter().all(|server| usize::from(*server) != unhealthy));
         }
         let of_first = slots(Some(2)).iter().filter(|server| **server == 0).count();
         assert!(of_first.abs_diff(FORWARD_SLOTS as usize / 4) < 40, "{of_first}");

@@ -49,35 +49,35 @@ pub enum ProbePath {
 }
 
 /// Probes all servers concurrently. Returns those whose replies arrive on the interface with index `device`, addressed
-/// to this host or to the servers' gateway. Blocks for up to `patience`.
+/// to this host or to the servers' gateway. Blocks for up to `timeout`.
 pub fn probe_servers(
     device: u32,
     gateway: Option<MacAddr>,
-    questions: &[Probe],
-    patience: Duration,
+    probes: &[Probe],
+    timeout: Duration,
 ) -> io::Result<BTreeSet<Key>> {
     let socket = PacketSocket::open_with_filter(device, libc::ETH_P_ALL as u16, &segment::syn_ack_filter())?;
     // Replies are not read until all probes have been sent, and the default buffer only holds about 200.
-    socket.set_buffers(BUFFER_BYTES_PER_FRAME * (questions.len() + 64));
+    socket.set_buffers(BUFFER_BYTES_PER_FRAME * (probes.len() + 64));
     let wire = ProbeSocket { socket, mac: mac_of(device)? };
     let random = u32::from_le_bytes(random::bytes().map_err(io::Error::other)?);
     // Use ports outside the kernel's ephemeral range, to avoid colliding with a real connection.
     let ports = 1024 + (random % 16_384) as u16..;
-    let mut asked = Vec::new();
-    for ((question, port), number) in questions.iter().zip(ports).zip(0..) {
-        let Ok(client) = question.client() else { continue };
+    let mut pending = Vec::new();
+    for ((probe, port), number) in probes.iter().zip(ports).zip(0..) {
+        let Ok(client) = probe.client() else { continue };
         // Give each probe a unique sequence number, so that its reply can be matched even if addresses were translated
         // along the way.
         let sequence = random.wrapping_add(number << 16);
         let from = SocketAddr::new(client, port);
-        let segment = Segment { from, to: question.at, sequence, flags: TcpFlags::SYN };
+        let segment = Segment { from, to: probe.at, sequence, flags: TcpFlags::SYN };
         // A send error simply shows up as a missing reply.
-        let _ = wire.send(question, &segment);
-        asked.push((question, segment));
+        let _ = wire.send(probe, &segment);
+        pending.push((probe, segment));
     }
-    let (until, mut answered) = (Instant::now() + patience, BTreeSet::new());
+    let (until, mut answered) = (Instant::now() + timeout, BTreeSet::new());
     let mut buffer = vec![0u8; 2048];
-    while answered.len() < asked.len() {
+    while answered.len() < pending.len() {
         let left = until.saturating_duration_since(Instant::now());
         if left.is_zero() {
             break;
@@ -86,15 +86,15 @@ pub fn probe_servers(
         let Some(accepted) = wire.packet(&buffer[..length], gateway).and_then(segment::parse_syn_ack) else {
             continue;
         };
-        let is_it = |(_, asked): &&(&Probe, Segment)| {
-            (asked.to, asked.sequence.wrapping_add(1)) == (accepted.by, accepted.acknowledged)
+        let is_it = |(_, pending): &&(&Probe, Segment)| {
+            (pending.to, pending.sequence.wrapping_add(1)) == (accepted.by, accepted.acknowledged)
         };
-        answered.extend(asked.iter().find(is_it).map(|(question, _)| question.key.clone()));
+        answered.extend(pending.iter().find(is_it).map(|(probe, _)| probe.key.clone()));
     }
     // Reset all connections, because a server whose reply did not arrive here may have replied over another path.
-    for (question, segment) in &asked {
+    for (probe, segment) in &pending {
         let reset = Segment { sequence: segment.sequence.wrapping_add(1), flags: TcpFlags::RST, ..*segment };
-        let _ = wire.send(question, &reset);
+        let _ = wire.send(probe, &reset);
     }
     Ok(answered)
 }
@@ -106,9 +106,9 @@ impl Probe {
             return Ok(client);
         }
         // Connect a socket to find out which source address the kernel would use for this server.
-        let speaker = socket_for(self.server)?;
-        speaker.connect((self.server, 9))?;
-        Ok(speaker.local_addr()?.ip())
+        let route_probe = socket_for(self.server)?;
+        route_probe.connect((self.server, 9))?;
+        Ok(route_probe.local_addr()?.ip())
     }
 }
 
@@ -119,16 +119,16 @@ struct ProbeSocket {
 }
 
 impl ProbeSocket {
-    fn send(&self, question: &Probe, segment: &Segment) -> io::Result<()> {
+    fn send(&self, probe: &Probe, segment: &Segment) -> io::Result<()> {
         let packet = segment.packet().ok_or(io::ErrorKind::InvalidInput)?;
-        match question.path {
+        match probe.path {
             ProbePath::Frame { to, is_director } => {
                 let from = self.mac.map(|own| if is_director { director_source_mac(own) } else { own });
                 let frame = from.map(|from| segment::frame(from, to, &packet));
                 self.socket.send(&frame.ok_or(io::ErrorKind::InvalidInput)?)
             }
-            ProbePath::Tunnelled(tunnel) => send_encapsulated(&packet, question.server, tunnel),
-            ProbePath::Routed(_) => send_raw(&packet, question.server, libc::IPPROTO_RAW),
+            ProbePath::Tunnelled(tunnel) => send_encapsulated(&packet, probe.server, tunnel),
+            ProbePath::Routed(_) => send_raw(&packet, probe.server, libc::IPPROTO_RAW),
         }
     }
 

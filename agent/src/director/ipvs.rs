@@ -305,17 +305,17 @@ impl Engine {
         let synchronisation = self.managed.synchronisation.stop(&mut self.ipvs);
         let timeouts = self.managed.timeouts.restore(&mut self.ipvs);
         self.managed.sysctls.restore()?;
-        let mut told: Vec<String> =
+        let mut descriptions: Vec<String> =
             removed?.iter().map(|key| format!("IPVS virtual service {key}")).collect();
         saved?;
         if !synchronisation?.is_empty() {
-            told.push("the IPVS sync daemon".into());
+            descriptions.push("the IPVS sync daemon".into());
         }
         if timeouts?.is_some() {
-            told.push("the change to the IPVS timeouts".into());
+            descriptions.push("the change to the IPVS timeouts".into());
         }
-        told.extend(settings.iter().map(|path| format!("the change to {}", path.replace('/', "."))));
-        Ok(told)
+        descriptions.extend(settings.iter().map(|path| format!("the change to {}", path.replace('/', "."))));
+        Ok(descriptions)
     }
 }
 

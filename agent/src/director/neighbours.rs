@@ -65,8 +65,8 @@ impl ServerReachability {
             let is_heard = entries().any(|entry| matches!(entry, Entry::Known { fresh: true, .. }));
             let has_failed = entries().any(|entry| matches!(entry, Entry::Failed));
             // A stale entry on another interface, such as the gateway interface, is irrelevant here.
-            let is_asked = entries().any(|entry| matches!(entry, Entry::Incomplete));
-            match (is_heard, has_failed, is_asked) {
+            let is_resolving = entries().any(|entry| matches!(entry, Entry::Incomplete));
+            match (is_heard, has_failed, is_resolving) {
                 (false, true, _) => drop(self.silent.insert(*address)),
                 // While packets keep arriving for a machine, the kernel restarts resolution as soon as it fails.
                 (false, false, true) => {

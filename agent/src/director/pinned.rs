@@ -122,9 +122,9 @@ mod tests {
         let now =
             Vec::from_iter(forwards::forward(&[], &web, &targets, &Hosts::default(), &Neighbours::new()));
         let slots = Slots { seed: 7, forwards: &now, coming: &coming, changed: &BTreeSet::new() };
-        let told = (0..100)
+        let reports = (0..100)
             .filter(|port| slots.misdirects_connection(&web, &connection(*port, now[0].servers[0].id)));
-        assert!((30..70).contains(&told.count()));
+        assert!((30..70).contains(&reports.count()));
     }
 
     #[test]

@@ -151,10 +151,10 @@ mod tests {
         for (from, to) in [("192.0.2.11:2000", "192.0.2.53:80"), ("[2001:db8::11]:2000", "[2001:db8::53]:80")]
         {
             let (from, to) = (from.parse().unwrap(), to.parse().unwrap());
-            let said = |flags| parse_syn_ack(&Segment { from, to, sequence: 7, flags }.packet().unwrap());
-            assert_eq!(said(TcpFlags::SYN | TcpFlags::ACK), Some(SynAck { by: from, acknowledged: 0 }));
-            assert_eq!(said(TcpFlags::SYN), None);
-            assert_eq!(said(TcpFlags::RST | TcpFlags::ACK), None);
+            let parsed = |flags| parse_syn_ack(&Segment { from, to, sequence: 7, flags }.packet().unwrap());
+            assert_eq!(parsed(TcpFlags::SYN | TcpFlags::ACK), Some(SynAck { by: from, acknowledged: 0 }));
+            assert_eq!(parsed(TcpFlags::SYN), None);
+            assert_eq!(parsed(TcpFlags::RST | TcpFlags::ACK), None);
             let packet =
                 Segment { from, to, sequence: 7, flags: TcpFlags::SYN | TcpFlags::ACK }.packet().unwrap();
             assert!((0..packet.len()).all(|cut| parse_syn_ack(&packet[..cut]).is_none()));

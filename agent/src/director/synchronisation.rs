@@ -56,13 +56,13 @@ impl Synchronisation {
         let wanted_is = |(interface, id): &(String, u8)| {
             wanted.is_some_and(|wanted| wanted.interface == *interface && wanted.id == *id)
         };
-        let mut told = Vec::new();
+        let mut actions = Vec::new();
         let index = wanted.and_then(|wanted| if_nametoindex(wanted.interface.as_str()).ok());
         let is_made_anew = self.0.value.index.zip(index).is_some_and(|(then, now)| then != now);
         if !self.is_off() && (is_made_anew || !self.0.value.daemons.as_ref().is_some_and(wanted_is)) {
-            told = self.stop(ipvs)?;
+            actions = self.stop(ipvs)?;
         }
-        let Some(wanted) = wanted else { return Ok(told) };
+        let Some(wanted) = wanted else { return Ok(actions) };
         let running = ipvs.sync_daemons().map_err(Failure::failed)?;
         let own = self.0.value.daemons.is_some();
         let missing: Vec<SyncDaemon> = daemons(wanted).into_iter().filter(|d| !running.contains(d)).collect();
@@ -81,10 +81,10 @@ impl Synchronisation {
         }
         for daemon in &missing {
             ipvs.start_sync_daemon(daemon).map_err(Failure::failed)?;
-            told.push(daemon.to_string());
+            actions.push(daemon.to_string());
         }
         self.sync_when_established()?;
-        Ok(told)
+        Ok(actions)
     }
 
     fn sync_when_established(&mut self) -> Result<()> {
@@ -101,12 +101,12 @@ impl Synchronisation {
 
     /// Stops this agent's daemons, and returns a description of each action.
     pub fn stop(&mut self, ipvs: &mut Ipvs) -> Result<Vec<String>> {
-        let mut told = Vec::new();
+        let mut actions = Vec::new();
         if let Some((interface, id)) = self.0.value.daemons.take() {
             let running = ipvs.sync_daemons().map_err(Failure::failed)?;
             for daemon in daemons(&ConnectionSync { interface, id }).iter().filter(|d| running.contains(d)) {
                 ipvs.stop_sync_daemon(daemon).map_err(Failure::failed)?;
-                told.push(stop_command(daemon));
+                actions.push(stop_command(daemon));
             }
         }
         if let Some(was) = self.0.value.threshold.take()
@@ -115,7 +115,7 @@ impl Synchronisation {
             write_threshold(&was)?;
         }
         self.0.save()?;
-        Ok(told)
+        Ok(actions)
     }
 }
 

@@ -127,7 +127,7 @@ pub fn start(
         wanted: ipvs::DesiredState::default(),
     };
     let (instructions, ordered) = unbounded_channel();
-    let (updates, told) = channel(UPDATES);
+    let (updates, update_receiver) = channel(UPDATES);
     let serve = move || {
         if let Err(error) = onemac_checks::drop_realtime_priority() {
             tracing::warn!("cannot lower the priority of the real server monitoring thread: {error}");
@@ -135,7 +135,7 @@ pub fn start(
         runtime.block_on(worker.serve(ordered, outcomes, updates));
     };
     crate::util::runtime::thread("director", serve)?;
-    Ok((instructions, told))
+    Ok((instructions, update_receiver))
 }
 
 impl Worker {
@@ -154,7 +154,7 @@ impl Worker {
         let (mut overflow, mut full_percent) = (OverflowReader::default(), 0);
         let (mut last, mut counts_at_once) = (None, false);
         let (tests, mut tested) = unbounded_channel::<Vec<(Key, bool)>>();
-        let (mut asked, mut rests_until) = (Time::default(), Time::default());
+        let (mut last_probed, mut rests_until) = (Time::default(), Time::default());
         loop {
             tokio::select! {
                 instruction = instructions.recv() => match instruction {
@@ -187,7 +187,7 @@ impl Worker {
                 }
                 Some(answers) = tested.recv() => {
                     self.selector.record_probe_results(&answers, clock::now());
-                    asked = clock::now();
+                    last_probed = clock::now();
                 }
                 _ = tick.tick() => {}
             }
@@ -207,9 +207,9 @@ impl Worker {
                 self.watch.refresh(now, &self.interface, &watched).await;
                 looked = now;
             }
-            if now >= asked + client_probe::INTERVAL {
+            if now >= last_probed + client_probe::INTERVAL {
                 // Do not probe again until the results have arrived.
-                asked = now + Duration::from_secs(3600);
+                last_probed = now + Duration::from_secs(3600);
                 self.send_client_probes(tests.clone()).await;
             }
             // Count immediately if a server has become unhealthy or slots have changed. Neither the clients connecting
@@ -235,11 +235,11 @@ impl Worker {
                 self.table.reconcile(&self.wanted);
                 followed = now;
             }
-            let told = (&self.selection.servers, &self.selection.unhealthy);
-            let is_new = last.as_ref().is_none_or(|(servers, unhealthy)| told != (servers, unhealthy));
+            let current = (&self.selection.servers, &self.selection.unhealthy);
+            let is_new = last.as_ref().is_none_or(|(servers, unhealthy)| current != (servers, unhealthy));
             if is_new || !self.health_changes.is_empty() || !self.outbox.is_empty() {
                 let Ok(place) = updates.try_reserve() else { continue };
-                let (servers, unhealthy) = (told.0.clone(), told.1.clone());
+                let (servers, unhealthy) = (current.0.clone(), current.1.clone());
                 last = Some((servers.clone(), unhealthy.clone()));
                 let (health_changes, pinned) = (take(&mut self.health_changes), take(&mut self.outbox));
                 place.send(Update { servers, unhealthy, health_changes, pinned });
@@ -281,8 +281,9 @@ impl Worker {
             self.forwarded = forwards;
         }
         let Selector { changes, former, services, .. } = &self.selector;
-        let ill = self.selection.unhealthy_servers.clone();
-        let saved = SavedState::new(changes.clone(), ill, former.clone(), &self.watch.reachability.known);
+        let unhealthy = self.selection.unhealthy_servers.clone();
+        let saved =
+            SavedState::new(changes.clone(), unhealthy, former.clone(), &self.watch.reachability.known);
         if self.saved.as_ref() != Some(&saved) && !services.is_empty() {
             saved.store(&self.run_dir);
             self.saved = Some(saved);
@@ -323,36 +324,36 @@ impl Worker {
 
     /// Sends client probes to the servers from background threads.
     async fn send_client_probes(&self, done: UnboundedSender<Vec<(Key, bool)>>) {
-        let (mut questions, mut answers) = (Vec::new(), Vec::new());
-        let mut patience = Duration::ZERO;
+        let (mut probes, mut answers) = (Vec::new(), Vec::new());
+        let mut timeout = Duration::ZERO;
         let selector = &self.selector;
         for service in &selector.services {
             for server in selector.servers(service) {
                 let key = server.key(service);
                 let check = health_check_for(service, (server.address, server.port));
-                patience = patience.max(check.map_or(Duration::ZERO, |check| check.timeout));
+                timeout = timeout.max(check.map_or(Duration::ZERO, |check| check.timeout));
                 let mac = pool::ip(server.address).and_then(|ip| self.watch.reachability.known.get(&ip));
-                let asked = selector.has_client_probe(&key);
+                let has_probe = selector.has_client_probe(&key);
                 match client_probe::build_probe(service, &self.vips, &server, mac, &selector.hosts)
-                    .filter(|_| asked)
+                    .filter(|_| has_probe)
                 {
-                    Some(question) => questions.push(question),
+                    Some(probe) => probes.push(probe),
                     // A server that cannot be probed is treated as responding.
                     None => answers.push((key, true)),
                 }
             }
         }
-        let devices = self.watch.egress_interfaces(questions.iter().map(|question| question.server)).await;
+        let devices = self.watch.egress_interfaces(probes.iter().map(|probe| probe.server)).await;
         let mut by_device: BTreeMap<u32, Vec<_>> = BTreeMap::new();
-        for question in questions {
-            match devices.get(&question.server) {
-                Some(device) => by_device.entry(*device).or_default().push(question),
-                None => answers.push((question.key, true)),
+        for probe in probes {
+            match devices.get(&probe.server) {
+                Some(device) => by_device.entry(*device).or_default().push(probe),
+                None => answers.push((probe.key, true)),
             }
         }
         let gateway = self.gateway;
         tokio::task::spawn_blocking(move || {
-            answers.extend(client_probe::send_probes(by_device, gateway, patience));
+            answers.extend(client_probe::send_probes(by_device, gateway, timeout));
             let _ = done.send(answers);
         });
     }
@@ -383,7 +384,7 @@ impl Worker {
         let all = self.selector.services.clone();
         let with_servers = |service: &Service| (service.clone(), self.selector.servers(service));
         let services: Vec<_> = self.selector.services.iter().map(with_servers).collect();
-        let (ill, gone) = (self.selection.unhealthy_servers.clone(), self.selection.down.clone());
+        let (unhealthy, down) = (self.selection.unhealthy_servers.clone(), self.selection.down.clone());
         let (table, virtual_services) = (self.table.clone(), self.virtual_services.clone());
         let (forwarded, seed) = (self.forwarded.clone(), self.seed);
         let changed = self.slots_changed.keys().cloned().collect::<BTreeSet<String>>();
@@ -391,7 +392,7 @@ impl Worker {
         let before = self.selector.connections.clone();
         tokio::task::spawn_blocking(move || {
             let (began, worked) = (clock::now(), clock::thread_cpu_time());
-            if let Err(error) = connections::flush_unhealthy_servers(&services, &vips, (&ill, &gone)) {
+            if let Err(error) = connections::flush_unhealthy_servers(&services, &vips, (&unhealthy, &down)) {
                 tracing::debug!("cannot move clients off unhealthy real servers: {error}");
             }
             let failed = |error: &dyn Display| {

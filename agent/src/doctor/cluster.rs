@@ -27,9 +27,9 @@ pub fn check(report: &mut Report, status: &Status) {
         );
     }
     // Report the agent's warnings first, because they explain any check that is missing below.
-    for trouble in group_warnings(status) {
-        let what = trouble.what.join("; ");
-        report.bad(what, "reported by the agent; `onemac status` shows it too", trouble.remedy);
+    for group in group_warnings(status) {
+        let what = group.what.join("; ");
+        report.bad(what, "reported by the agent; `onemac status` shows it too", group.remedy);
     }
     for note in &status.notes {
         report.note(&*note.what, "reported by the agent", &*note.advice);

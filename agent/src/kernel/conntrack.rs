@@ -92,17 +92,17 @@ mod tests {
     #[test]
     fn warns_about_full_table_until_usage_drops() {
         let warnings = Warnings::default();
-        let told = |count| {
+        let warning_at = |count| {
             check_usage(Some(Conntrack { count, max: 1000 }), &warnings);
             warnings.list().into_iter().next().map(|warning| warning.what).unwrap_or_default()
         };
-        assert_eq!(told(899), "");
-        assert!(told(900).contains("nearly full"));
-        assert!(told(1000).contains("drops new connections"));
-        assert!(told(1001).contains("drops new connections"));
-        assert!(told(950).contains("nearly full"));
-        assert!(told(801).contains("nearly full"));
-        assert_eq!(told(799), "");
+        assert_eq!(warning_at(899), "");
+        assert!(warning_at(900).contains("nearly full"));
+        assert!(warning_at(1000).contains("drops new connections"));
+        assert!(warning_at(1001).contains("drops new connections"));
+        assert!(warning_at(950).contains("nearly full"));
+        assert!(warning_at(801).contains("nearly full"));
+        assert_eq!(warning_at(799), "");
         check_usage(None, &warnings);
         assert_eq!(warnings.list(), []);
     }

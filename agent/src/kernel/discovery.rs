@@ -40,12 +40,12 @@ pub type Endpoint = (MacAddr, IpAddr);
 
 /// Builds an ARP request or neighbour solicitation from a client that has an IP address. It is unicast to `of` if the
 /// target's MAC is known, and broadcast or multicast otherwise.
-pub fn request((mac, own): Endpoint, asked: IpAddr, of: Option<MacAddr>) -> Option<Vec<u8>> {
-    let mut frame = match (own, asked) {
-        (IpAddr::V4(own), IpAddr::V4(asked)) => arp_request(mac, (mac, own), asked)?,
-        (IpAddr::V6(own), IpAddr::V6(asked)) => {
-            let mut message = message(Icmpv6Types::NeighborSolicit, asked, 0, (SOURCE, mac))?;
-            icmpv6(mac, (own, solicited_node(asked)), &mut message)?
+pub fn request((mac, own): Endpoint, target: IpAddr, of: Option<MacAddr>) -> Option<Vec<u8>> {
+    let mut frame = match (own, target) {
+        (IpAddr::V4(own), IpAddr::V4(target)) => arp_request(mac, (mac, own), target)?,
+        (IpAddr::V6(own), IpAddr::V6(target)) => {
+            let mut message = message(Icmpv6Types::NeighborSolicit, target, 0, (SOURCE, mac))?;
+            icmpv6(mac, (own, solicited_node(target)), &mut message)?
         }
         _ => return None,
     };
@@ -140,7 +140,7 @@ pub fn with_router_flag(mut frame: Vec<u8>, is_router: bool) -> Option<Vec<u8>> 
 }
 
 /// Builds an ARP request; `sender` may be unspecified.
-fn arp_request(from: MacAddr, (mac, sender): (MacAddr, Ipv4Addr), asked: Ipv4Addr) -> Option<Vec<u8>> {
+fn arp_request(from: MacAddr, (mac, sender): (MacAddr, Ipv4Addr), target: Ipv4Addr) -> Option<Vec<u8>> {
     let mut frame = [&[0xff; 6][..], &from.0, &EtherTypes::Arp.0.to_be_bytes(), &[0; ARP]].concat();
     let mut arp = MutableArpPacket::new(&mut frame[ETHERNET..])?;
     arp.set_hardware_type(ArpHardwareTypes::Ethernet);
@@ -150,7 +150,7 @@ fn arp_request(from: MacAddr, (mac, sender): (MacAddr, Ipv4Addr), asked: Ipv4Add
     arp.set_operation(ArpOperations::Request);
     arp.set_sender_hw_addr(PnetMac::from(mac.0));
     arp.set_sender_proto_addr(sender);
-    arp.set_target_proto_addr(asked);
+    arp.set_target_proto_addr(target);
     Some(frame)
 }
 
@@ -162,9 +162,9 @@ pub(super) fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
 
 fn solicitation(from: MacAddr, vip: Ipv6Addr) -> Option<Vec<u8>> {
     let mut message = [0; SOLICITATION];
-    let mut ask = MutableNeighborSolicitPacket::new(&mut message)?;
-    ask.set_icmpv6_type(Icmpv6Types::NeighborSolicit);
-    ask.set_target_addr(vip);
+    let mut solicit = MutableNeighborSolicitPacket::new(&mut message)?;
+    solicit.set_icmpv6_type(Icmpv6Types::NeighborSolicit);
+    solicit.set_target_addr(vip);
     icmpv6(from, (Ipv6Addr::UNSPECIFIED, solicited_node(vip)), &mut message)
 }
 
@@ -177,10 +177,10 @@ fn message(
     (option, mac): (u8, MacAddr),
 ) -> Option<[u8; SOLICITATION + 8]> {
     let mut message = [0; SOLICITATION + 8];
-    let mut say = MutableNeighborAdvertPacket::new(&mut message)?;
-    say.set_icmpv6_type(kind);
-    say.set_flags(flags);
-    say.set_target_addr(target);
+    let mut advert = MutableNeighborAdvertPacket::new(&mut message)?;
+    advert.set_icmpv6_type(kind);
+    advert.set_flags(flags);
+    advert.set_target_addr(target);
     // The option length is in units of eight bytes.
     message[SOLICITATION..][..2].copy_from_slice(&[option, 1]);
     message[SOLICITATION + 2..].copy_from_slice(&mac.0);
@@ -306,20 +306,20 @@ mod tests {
 
     #[test]
     fn request_and_reply_round_trip() {
-        let (cluster, asker) = (MacAddr([2, 0xbf, 0, 0, 0, 1]), MacAddr([2, 0, 0, 0, 0, 7]));
+        let (cluster, requester) = (MacAddr([2, 0xbf, 0, 0, 0, 1]), MacAddr([2, 0, 0, 0, 0, 7]));
         let ends = [("192.0.2.7", "192.0.2.53"), ("2001:db8::7", "2001:db8::53")];
         for (own, vip) in
             ends.map(|(own, vip)| (own.parse::<IpAddr>().unwrap(), vip.parse::<IpAddr>().unwrap()))
         {
-            let question = request((asker, own), vip, None).unwrap();
-            assert_eq!(parse_request(&question), Some(((asker, own), vip)));
-            assert_ne!(question[..6], cluster.0);
-            assert_eq!(request((asker, own), vip, Some(cluster)).unwrap()[..6], cluster.0);
-            let reply = reply(MINE, (vip, cluster), (asker, own)).unwrap();
+            let request_frame = request((requester, own), vip, None).unwrap();
+            assert_eq!(parse_request(&request_frame), Some(((requester, own), vip)));
+            assert_ne!(request_frame[..6], cluster.0);
+            assert_eq!(request((requester, own), vip, Some(cluster)).unwrap()[..6], cluster.0);
+            let reply = reply(MINE, (vip, cluster), (requester, own)).unwrap();
             assert_eq!((parse_reply(&reply), parse_request(&reply)), (Some((vip, cluster)), None));
             assert_eq!(
                 reply[..12],
-                [asker.0, MINE.0].concat(),
+                [requester.0, MINE.0].concat(),
                 "the switch must not learn where the cluster MAC is"
             );
             let proof = test_reply((MINE, own), vip, cluster).unwrap();
@@ -329,7 +329,7 @@ mod tests {
         // A machine performing duplicate address detection (RFC 4862, 5.4.2) receives the reply through the all-nodes
         // group.
         let vip: IpAddr = "2001:db8::53".parse().unwrap();
-        let reply = reply(MINE, (vip, cluster), (asker, Ipv6Addr::UNSPECIFIED.into())).unwrap();
+        let reply = reply(MINE, (vip, cluster), (requester, Ipv6Addr::UNSPECIFIED.into())).unwrap();
         assert_eq!(reply[..6], [0x33, 0x33, 0, 0, 0, 1]);
     }
 

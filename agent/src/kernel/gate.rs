@@ -172,8 +172,8 @@ mod tests {
             let test = "kernel::gate::tests::takes_interfaces_down_when_out_of_file_descriptors";
             let mut alone = Command::new(env::current_exe().unwrap());
             let run = alone.args(["--exact", "--ignored", test]).env(ALONE, "1").output().unwrap();
-            let said = String::from_utf8_lossy(&run.stdout);
-            assert!(run.status.success() && said.contains("1 passed"), "{said}");
+            let output = String::from_utf8_lossy(&run.stdout);
+            assert!(run.status.success() && output.contains("1 passed"), "{output}");
             return;
         }
         let gate = Gate::default();

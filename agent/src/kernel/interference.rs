@@ -20,14 +20,14 @@ impl Kernel {
     /// Records a check of the packet path, and raises or clears the warning.
     pub(super) fn track_interference(
         &self,
-        fight: &mut Interference,
+        interference: &mut Interference,
         repaired: bool,
         rules: u64,
         what: Option<&String>,
     ) {
-        let before = fight.on;
-        fight.note(Instant::now(), repaired, rules);
-        match (before, fight.on) {
+        let before = interference.on;
+        interference.note(Instant::now(), repaired, rules);
+        match (before, interference.on) {
             (false, true) => {
                 let (last_change, quiet_s) = (what.cloned(), INTERFERENCE.1.as_secs());
                 self.warnings.raise(KernelFault::RulesOverwritten { last_change, quiet_s });
@@ -73,27 +73,27 @@ mod tests {
 
     #[test]
     fn frequent_repairs_count_as_interference_until_they_stop() {
-        let (start, mut fight) = (Instant::now(), Interference::default());
+        let (start, mut interference) = (Instant::now(), Interference::default());
         let at = |ms| start + Duration::from_millis(ms);
-        (0..19).for_each(|n| fight.note(at(n * 50), true, 0));
-        assert!(!fight.on);
-        fight.note(at(1000), false, 0);
-        assert!(!fight.on, "nothing was repaired");
-        fight.note(at(1100), true, 1);
-        assert!(fight.on);
-        fight.note(at(9000), true, 1);
-        fight.note(at(18_900), false, 1);
-        assert!(fight.on, "the last one is less than ten seconds ago");
-        fight.note(at(19_000), false, 1);
-        assert!(!fight.on);
+        (0..19).for_each(|n| interference.note(at(n * 50), true, 0));
+        assert!(!interference.on);
+        interference.note(at(1000), false, 0);
+        assert!(!interference.on, "nothing was repaired");
+        interference.note(at(1100), true, 1);
+        assert!(interference.on);
+        interference.note(at(9000), true, 1);
+        interference.note(at(18_900), false, 1);
+        assert!(interference.on, "the last one is less than ten seconds ago");
+        interference.note(at(19_000), false, 1);
+        assert!(!interference.on);
     }
 
     #[test]
     fn tolerates_firewall_reload_burst_but_not_a_loop() {
-        let (now, mut fight) = (Instant::now(), Interference::default());
-        fight.note(now, false, 40);
-        assert!(!fight.on);
-        fight.note(now, false, 100);
-        assert!(fight.on);
+        let (now, mut interference) = (Instant::now(), Interference::default());
+        interference.note(now, false, 40);
+        assert!(!interference.on);
+        interference.note(now, false, 100);
+        assert!(interference.on);
     }
 }

@@ -155,7 +155,7 @@ pub fn spawn_monitor(
     let (connection, handle, mut news) =
         new_multicast_connection(&groups).map_err(cannot!("subscribe to interface changes"))?;
     tokio::spawn(connection);
-    let tell = netfilter.internal_interface_updater();
+    let update_rules = netfilter.internal_interface_updater();
     tokio::spawn(async move {
         // Start with a scan, to catch changes made before the subscription.
         let mut known = now;
@@ -189,7 +189,7 @@ pub fn spawn_monitor(
             warnings.set(&CONTAINERS_NOT_ROUTED, (found.len() > MAX_INTERNAL_INTERFACES).then_some(fault));
             if found != known {
                 tracing::debug!("container interfaces on this host: {found:?}");
-                if !tell(found.clone()) {
+                if !update_rules(found.clone()) {
                     return;
                 }
                 known = found;
@@ -366,16 +366,16 @@ mod tests {
 
     #[tokio::test]
     async fn notifications_are_drained_while_waiting() {
-        let (tell, mut news) = tokio::sync::mpsc::unbounded_channel();
+        let (sender, mut news) = tokio::sync::mpsc::unbounded_channel();
         let mut stream = pin!(futures_util::stream::poll_fn(|context| news.poll_recv(context)));
         let moment = || tokio::time::sleep(Duration::from_millis(20));
         assert_eq!(drain_during(&mut stream, moment()).await, ((), false));
-        (0..10_000).for_each(|n| tell.send(n).unwrap());
+        (0..10_000).for_each(|n| sender.send(n).unwrap());
         assert_eq!(drain_during(&mut stream, moment()).await, ((), true));
         // On a busy machine, draining the queue can take several waits.
         while drain_during(&mut stream, moment()).await.1 {}
         assert!(stream.next().now_or_never().is_none(), "all of it was taken");
-        drop(tell);
+        drop(sender);
         assert_eq!(drain_during(&mut stream, moment()).await, ((), false), "nobody is left to tell anything");
     }
 

@@ -44,8 +44,8 @@ impl Membership {
         let source = source.unwrap_or(Ipv4Addr::UNSPECIFIED);
         let group = joined_group(wanted.cluster_mac);
         let of_igmp = group.map(|group| frame(wanted.cluster_mac.0, service.mac.0, source, group));
-        let asked = solicited_node_groups(&wanted.vips);
-        let of_mld = (!asked.is_empty()).then(|| listener_frame(service.mac.0, &asked));
+        let solicited = solicited_node_groups(&wanted.vips);
+        let of_mld = (!solicited.is_empty()).then(|| listener_frame(service.mac.0, &solicited));
         for frame in of_igmp.into_iter().chain(of_mld) {
             if let Err(error) = PacketSocket::open(service.index, 0).and_then(|wire| wire.send(&frame)) {
                 tracing::debug!("cannot send this host's multicast membership reports: {error}");
@@ -82,11 +82,11 @@ fn frame(to: [u8; 6], from: [u8; 6], source: Ipv4Addr, group: Ipv4Addr) -> Vec<u
 /// 3810, 5.2). An MLDv1 report would suppress the other hosts' reports.
 fn listener_frame(from: [u8; 6], groups: &BTreeSet<Ipv6Addr>) -> Vec<u8> {
     const MLD_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x16);
-    const EXCLUDE_NOBODY: [u8; 4] = [2, 0, 0, 0];
+    const EXCLUDE_NO_SOURCES: [u8; 4] = [2, 0, 0, 0];
     // Hop-by-hop header with the Router Alert option and padding.
     const HOP_BY_HOP: [u8; 8] = [58, 0, 5, 2, 0, 0, 1, 0];
     let mut mld = vec![143, 0, 0, 0, 0, 0, 0, groups.len() as u8];
-    groups.iter().for_each(|group| mld.extend([&EXCLUDE_NOBODY[..], &group.octets()].concat()));
+    groups.iter().for_each(|group| mld.extend([&EXCLUDE_NO_SOURCES[..], &group.octets()].concat()));
     let sum = ipv6_checksum(&mld, 1, &[], &Ipv6Addr::UNSPECIFIED, &MLD_ROUTERS, Icmpv6);
     mld[2..4].copy_from_slice(&sum.to_be_bytes());
     let [high, low] = ((HOP_BY_HOP.len() + mld.len()) as u16).to_be_bytes();

@@ -330,7 +330,7 @@ impl Kernel {
 
     /// Spawns a task that keeps checking the packet path until it is torn down or the receiver is dropped.
     pub fn spawn_monitor(self: &Arc<Self>, first: PathState) -> watch::Receiver<PathState> {
-        let (tell, state) = watch::channel(first);
+        let (state_sender, state) = watch::channel(first);
         let kernel = Arc::clone(self);
         self.links.runtime.spawn(async move {
             let mut events = None;
@@ -365,8 +365,8 @@ impl Kernel {
                     events = Events::open().inspect_err(|error| tracing::warn!("{error}")).ok();
                 }
                 let Some(now) = kernel.maintain().await else { return };
-                tell.send_if_modified(|before| std::mem::replace(before, now.clone()) != now);
-                if tell.is_closed() {
+                state_sender.send_if_modified(|before| std::mem::replace(before, now.clone()) != now);
+                if state_sender.is_closed() {
                     return;
                 }
             }
@@ -389,11 +389,11 @@ impl Kernel {
         }
         self.reverse_path.check(&self.warnings);
         conntrack::check_usage(conntrack::table(), &self.warnings);
-        let fought = path.interference.on;
+        let had_interference = path.interference.on;
         match &outcome {
             Ok(repairs) => {
                 self.warnings.clear(&DATA_PATH_DOWN);
-                if !repairs.is_empty() && !fought {
+                if !repairs.is_empty() && !had_interference {
                     let what = format!(
                         "the agent restored what another program had changed: {}",
                         repairs.join(", ")

@@ -84,13 +84,13 @@ impl Answers {
     }
 
     fn reply_to(&self, now: Time, frame: &[u8]) -> Option<Vec<u8>> {
-        let (asker, vip) = parse_request(frame)?;
+        let (requester, vip) = parse_request(frame)?;
         let (is_announcement, is_on_link) =
-            (asker.1 == vip, vip.is_ipv4() || frame.get(HOP_LIMIT) == Some(&255));
+            (requester.1 == vip, vip.is_ipv4() || frame.get(HOP_LIMIT) == Some(&255));
         if is_announcement || !is_on_link || !self.current(now).contains(&vip) {
             return None;
         }
-        with_router_flag(reply(MacAddr(self.mac), (vip, MacAddr(self.mac)), asker)?, self.is_router)
+        with_router_flag(reply(MacAddr(self.mac), (vip, MacAddr(self.mac)), requester)?, self.is_router)
     }
 }
 
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn answers_only_its_vips_and_only_during_the_lease() {
-        let (own, asker) = (MacAddr([2, 0, 0, 0, 0, 1]), MacAddr([2, 0, 0, 0, 0, 7]));
+        let (own, requester) = (MacAddr([2, 0, 0, 0, 0, 1]), MacAddr([2, 0, 0, 0, 0, 7]));
         for addresses in
             [["192.0.2.7", "192.0.2.53", "192.0.2.54"], ["2001:db8::7", "2001:db8::53", "2001:db8::54"]]
         {
@@ -144,12 +144,15 @@ mod tests {
                 is_router: false,
                 until: Some(Time::from_millis(800)),
             };
-            let ask = |ms, from, about| {
-                let frame = request((asker, from), about, None).unwrap();
+            let send_request = |ms, from, about| {
+                let frame = request((requester, from), about, None).unwrap();
                 parse_reply(&answers.reply_to(Time::from_millis(ms), &frame)?)
             };
-            assert_eq!(ask(799, client, vip), Some((vip, own)));
-            assert_eq!([ask(800, client, vip), ask(0, client, other), ask(0, vip, vip)], [None; 3]);
+            assert_eq!(send_request(799, client, vip), Some((vip, own)));
+            assert_eq!(
+                [send_request(800, client, vip), send_request(0, client, other), send_request(0, vip, vip)],
+                [None; 3]
+            );
         }
     }
 }

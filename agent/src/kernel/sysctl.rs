@@ -255,11 +255,11 @@ impl SavedSysctls {
 
 /// Renames a corrupt file so that the operator can inspect it.
 fn rename_corrupt_file(file: &Path, error: &serde_json::Error, warnings: &Warnings) -> Result<()> {
-    let aside = file.with_extension("json.broken");
-    fs::rename(file, &aside).map_err(cannot!("rename the damaged file {}", file.display()))?;
+    let backup = file.with_extension("json.broken");
+    fs::rename(file, &backup).map_err(cannot!("rename the damaged file {}", file.display()))?;
     warnings.raise(KernelFault::SysctlBackupUnreadable {
         file: file.into(),
-        moved_to: aside,
+        moved_to: backup,
         error: error.to_string(),
     });
     Ok(())

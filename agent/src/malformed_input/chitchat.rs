@@ -20,25 +20,25 @@ type MessageLog = Arc<Shared<Vec<Vec<u8>>>>;
 /// A transport that records all sent messages.
 struct Recorded {
     network: ChannelTransport,
-    said: MessageLog,
+    sent: MessageLog,
 }
 
 #[async_trait]
 impl Transport for Recorded {
     async fn open(&self, listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        Ok(Box::new(RecordedSocket { socket: self.network.open(listen).await?, said: self.said.clone() }))
+        Ok(Box::new(RecordedSocket { socket: self.network.open(listen).await?, sent: self.sent.clone() }))
     }
 }
 
 struct RecordedSocket {
     socket: Box<dyn Socket>,
-    said: MessageLog,
+    sent: MessageLog,
 }
 
 #[async_trait]
 impl Socket for RecordedSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        self.said.lock().unwrap().push(message.serialize_to_vec());
+        self.sent.lock().unwrap().push(message.serialize_to_vec());
         self.socket.send(to, message).await
     }
 
@@ -93,7 +93,7 @@ async fn start(number: u8, seeds: Vec<String>, interval: Duration, by: &dyn Tran
 
 /// Runs three nodes until each has all report bodies, and returns the messages they exchanged.
 async fn conversation() -> Vec<Vec<u8>> {
-    let recorded = Recorded { network: ChannelTransport::default(), said: MessageLog::default() };
+    let recorded = Recorded { network: ChannelTransport::default(), sent: MessageLog::default() };
     let mut all = Vec::new();
     for number in 1..=3 {
         all.push(start(number, vec![address(1).to_string()], Duration::from_millis(5), &recorded).await);
@@ -109,13 +109,13 @@ async fn conversation() -> Vec<Vec<u8>> {
         }
     }
     // Depending on the order of the rounds, as few as nine messages can be enough for that.
-    while recorded.said.lock().unwrap().len() <= 10 {
+    while recorded.sent.lock().unwrap().len() <= 10 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     all.iter().for_each(ChitchatHandle::abort);
-    let said = std::mem::take(&mut *recorded.said.lock().unwrap());
-    assert!(said.len() > 10, "{} messages", said.len());
-    said
+    let sent = std::mem::take(&mut *recorded.sent.lock().unwrap());
+    assert!(sent.len() > 10, "{} messages", sent.len());
+    sent
 }
 
 #[test]

@@ -333,7 +333,7 @@ impl Events {
 fn log_fields(event: &Event, text: &str) {
     let Event { kind, cluster, host, service, .. } = event;
     let (kind, service) = (kind.name(), service.as_deref());
-    macro_rules! tell {
+    macro_rules! log_at {
         ($level:ident) => {
             tracing::$level!(
                 target: JOURNAL,
@@ -346,8 +346,8 @@ fn log_fields(event: &Event, text: &str) {
         };
     }
     match event.level {
-        Level::Info => tell!(info),
-        Level::Warning => tell!(warn),
+        Level::Info => log_at!(info),
+        Level::Warning => log_at!(warn),
     }
 }
 

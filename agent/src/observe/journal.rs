@@ -175,13 +175,13 @@ mod tests {
         let subscriber = tracing_subscriber::registry().with(JournalLayer(log));
         tracing::subscriber::with_default(subscriber, || {
             let events = Events::new("c", "a");
-            let ill = || {
+            let unhealthy = || {
                 NewEvent::warning(Kind::ServiceUnhealthy, "it says \u{1b}[2J\nand more")
                     .host("b")
                     .service("dns")
             };
-            events.emit(ill());
-            events.emit(ill());
+            events.emit(unhealthy());
+            events.emit(unhealthy());
             events.record(NewEvent::warning(Kind::NotServing, "deaf"));
             tracing::info!(number = 7, "{}", "ö".repeat(TEXT));
         });

@@ -55,12 +55,12 @@ pub fn group_warnings(status: &Status) -> Vec<WarningGroup> {
         }
     }
     let alive = status.hosts.iter().filter(|host| host.alive).map(|host| host.name.as_str()).collect();
-    let trouble = |group: Vec<&Warning>| WarningGroup {
+    let to_group = |group: Vec<&Warning>| WarningGroup {
         code: group[0].code.clone(),
         what: sentences(&group, &alive),
         remedy: group[0].advice.clone(),
     };
-    groups.into_iter().map(trouble).collect()
+    groups.into_iter().map(to_group).collect()
 }
 
 /// Whether a service is unhealthy on this host while the local firewall blocks it. The firewall's warning then has the better
@@ -103,7 +103,7 @@ fn sentences(warnings: &[&Warning], alive: &BTreeSet<&str>) -> Vec<String> {
             }
         }
     }
-    let mut told: Vec<Sentence<'_>> = Vec::new();
+    let mut summary: Vec<Sentence<'_>> = Vec::new();
     for ((state, why), Group { services, errors, warnings }) in groups {
         if let ([one], true) = (&warnings[..], errors.is_empty()) {
             what.push((*one).to_owned());
@@ -119,11 +119,11 @@ fn sentences(warnings: &[&Warning], alive: &BTreeSet<&str>) -> Vec<String> {
         }
         let sentence =
             |(places, services)| Sentence { services, places, state: state.clone(), why: why.clone() };
-        told.extend(by_places.into_iter().map(sentence));
+        summary.extend(by_places.into_iter().map(sentence));
     }
-    told.sort_by_key(|it| Reverse(it.services.len() * it.places.len().max(1)));
-    let rest = if told.len() > SENTENCES { told.split_off(SENTENCES - 1) } else { Vec::new() };
-    what.extend(told.into_iter().map(|it| it.text(alive)));
+    summary.sort_by_key(|it| Reverse(it.services.len() * it.places.len().max(1)));
+    let rest = if summary.len() > SENTENCES { summary.split_off(SENTENCES - 1) } else { Vec::new() };
+    what.extend(summary.into_iter().map(|it| it.text(alive)));
     if let Some(first) = rest.first() {
         let services: BTreeSet<&str> = rest.iter().flat_map(|it| &it.services).copied().collect();
         let why = Some("various other errors, see `onemac status --json`".to_owned());
@@ -214,17 +214,17 @@ mod tests {
     }
 
     /// Returns the summary sentences for unhealthy services, each given as (service, host, reason).
-    fn summarize(ill: &[(&str, &str, &str)]) -> Vec<String> {
+    fn summarize(failures: &[(&str, &str, &str)]) -> Vec<String> {
         let mut status = example();
         let mut third = status.hosts[0].clone();
         third.name = "c".into();
         status.hosts.push(third);
-        for (service, on, why) in ill {
+        for (service, on, why) in failures {
             status.warnings.push(unhealthy(service, on, why));
         }
-        let troubles = group_warnings(&status);
-        assert_eq!(troubles.len(), 1, "{troubles:?}");
-        troubles.into_iter().flat_map(|trouble| trouble.what).collect()
+        let groups = group_warnings(&status);
+        assert_eq!(groups.len(), 1, "{groups:?}");
+        groups.into_iter().flat_map(|to_group| to_group.what).collect()
     }
 
     #[test]
@@ -257,14 +257,14 @@ mod tests {
     #[test]
     fn long_errors_and_many_causes_are_shortened() {
         let long = "y ".repeat(500_000);
-        let said = summarize(&[
+        let lines = summarize(&[
             ("a", "a", &long),
             ("b", "a", "\u{fffd}ELF\u{fffd}\u{fffd} \n x"),
             ("c", "a", "1"),
             ("d", "a", "2"),
         ]);
-        assert!(said.iter().all(|line| line.len() < ERROR_CHARS + 40), "{said:?}");
-        assert_eq!(said.len(), SENTENCES);
+        assert!(lines.iter().all(|line| line.len() < ERROR_CHARS + 40), "{lines:?}");
+        assert_eq!(lines.len(), SENTENCES);
         let binary = summarize(&[("b", "a", "\u{fffd}ELF\u{fffd}\u{fffd} \n x")]);
         assert_eq!(binary, ["service b is unhealthy on a: ELF x"]);
     }
@@ -278,7 +278,7 @@ mod tests {
         status.warnings = failing.map(|(service, host)| unhealthy(service, host, "timeout")).into();
         status.warnings.push(firewall);
         let shown: Vec<String> =
-            group_warnings(&status).into_iter().flat_map(|trouble| trouble.what).collect();
+            group_warnings(&status).into_iter().flat_map(|to_group| to_group.what).collect();
         assert_eq!(
             shown,
             ["service dns is unhealthy on a: timeout", "service web is unhealthy on b: timeout", "blocked"]

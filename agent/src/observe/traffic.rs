@@ -33,14 +33,14 @@ impl Counters {
     /// read atomically, so the result may be slightly low. It is kept from decreasing, because a metrics collector
     /// would treat that as a counter reset.
     fn derive_rejected(&mut self, counted: BTreeMap<String, PacketCounts>) -> BTreeMap<String, Packets> {
-        let tell = |(service, PacketCounts { all, accepted, relayed }): (String, _)| {
+        let to_packets = |(service, PacketCounts { all, accepted, relayed }): (String, _)| {
             let (all_before, before) = self.last_reported.get(&service).copied().unwrap_or_default();
             let least = if all < all_before { 0 } else { before };
             let rejected = all.saturating_sub(accepted + relayed).max(least);
             self.last_reported.insert(service.clone(), (all, rejected));
             (service, Packets { accepted, rejected, relayed })
         };
-        counted.into_iter().map(tell).collect()
+        counted.into_iter().map(to_packets).collect()
     }
 }
 

@@ -278,7 +278,7 @@ fn drop_l2_multicast(vips: &[IpAddr], devices: &BTreeSet<&str>) -> Vec<Sysctl> {
     let v4 = vips.iter().any(IpAddr::is_ipv4).then(|| "net/ipv4/conf/all".to_owned());
     let v6 = devices.iter().filter(|_| vips.iter().any(IpAddr::is_ipv6));
     let v6 = v6.map(|device| format!("net/ipv6/conf/{device}"));
-    let deaf = |conf: String| Sysctl {
+    let sysctl_for = |conf: String| Sysctl {
         path: format!("{conf}/drop_unicast_in_l2_multicast"),
         value: 1,
         accepted: &[1],
@@ -287,7 +287,7 @@ fn drop_l2_multicast(vips: &[IpAddr], devices: &BTreeSet<&str>) -> Vec<Sysctl> {
         optional: false,
         reason: "client traffic is sent to a multicast MAC and may also arrive here; accept only what a director forwards",
     };
-    v4.into_iter().chain(v6).map(deaf).collect()
+    v4.into_iter().chain(v6).map(sysctl_for).collect()
 }
 
 fn setting(device: &str, name: &str, value: u32, accepted: &'static [u32], reason: &'static str) -> Sysctl {
@@ -509,8 +509,9 @@ mod tests {
 
     #[test]
     fn error_on_unlisted_machine_names_real_servers() {
-        let told = planned("method: direct, servers: [{ address: 192.0.2.21 }]", "192.0.2.99").unwrap_err();
-        assert!(told.contains("`mail`: 192.0.2.21"), "{told}");
+        let message =
+            planned("method: direct, servers: [{ address: 192.0.2.21 }]", "192.0.2.99").unwrap_err();
+        assert!(message.contains("`mail`: 192.0.2.21"), "{message}");
     }
 
     #[test]

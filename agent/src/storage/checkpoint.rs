@@ -37,7 +37,8 @@ pub struct FileContent {
     #[serde(rename = "definition")]
     config: ConfigId,
     /// The protocol version that the agent used.
-    speaks: u8,
+    #[serde(rename = "speaks")]
+    protocol: u8,
     /// State that lets the core continue the same incarnation, if that is possible.
     #[serde(rename = "memory")]
     pub core: Option<Box<Checkpoint>>,
@@ -57,7 +58,7 @@ impl CheckpointFile {
     /// Creates the handle without writing anything, so the previous agent's checkpoint is preserved.
     pub fn new(run_dir: &Path, host: &str, config: ConfigId, warnings: Warnings) -> Self {
         let (boot, host) = (files::boot_id(), host.into());
-        let content = FileContent { form: FORMAT_VERSION, boot, host, config, speaks: VERSION, core: None };
+        let content = FileContent { form: FORMAT_VERSION, boot, host, config, protocol: VERSION, core: None };
         CheckpointFile { path: run_dir.join(FILE), content, warnings, unwritten: false }
     }
 
@@ -76,7 +77,7 @@ impl CheckpointFile {
         let mut last: FileContent = files::read(&self.path)?;
         let FileContent { boot, host, config, .. } = &self.content;
         let same = (last.form, &last.boot, &last.host, last.config) == (FORMAT_VERSION, boot, host, *config);
-        if last.speaks != VERSION {
+        if last.protocol != VERSION {
             last.core = None;
         }
         same.then_some(last)
@@ -175,7 +176,8 @@ mod tests {
         let id = ConfigId([1; 16]);
         let warnings = Warnings::default();
         let mut file = CheckpointFile::new(dir, "a", id, warnings.clone());
-        let said = || warnings.list().into_iter().map(|w| w.what + "; " + &w.advice).collect::<String>();
+        let warning_text =
+            || warnings.list().into_iter().map(|w| w.what + "; " + &w.advice).collect::<String>();
         assert!(file.save(Some(checkpoint(id))));
 
         // Fill the disk completely, so that not even a partial file fits.
@@ -183,21 +185,29 @@ mod tests {
         assert!(!file.save(Some(checkpoint(id))));
         assert_eq!(file.read(), None);
         assert_eq!(fs::read_dir(dir).unwrap().count(), 1, "the large file alone");
-        assert!(said().contains("life.json") && said().contains("as a new incarnation"), "{}", said());
+        assert!(
+            warning_text().contains("life.json") && warning_text().contains("as a new incarnation"),
+            "{}",
+            warning_text()
+        );
         fs::remove_file(dir.join("large")).unwrap();
         assert!(file.save(Some(checkpoint(id))));
-        assert_eq!(said(), "");
+        assert_eq!(warning_text(), "");
 
         mount(&["-o", "remount,ro"], dir);
         assert!(!file.save(None));
         let path = dir.join("life.json").display().to_string();
-        assert!(said().contains(&format!("remove {path} before you start an agent")), "{}", said());
+        assert!(
+            warning_text().contains(&format!("remove {path} before you start an agent")),
+            "{}",
+            warning_text()
+        );
         // The next agent must not trust a checkpoint that it cannot rewrite.
         let mut next = CheckpointFile::new(dir, "a", id, Warnings::default());
         assert!(next.read().is_some() && next.take_over().is_none());
         mount(&["-o", "remount,rw"], dir);
         file.retry_write();
-        assert_eq!((said().as_str(), next.take_over().unwrap().core), ("", None));
+        assert_eq!((warning_text().as_str(), next.take_over().unwrap().core), ("", None));
         assert!(Command::new("umount").arg(dir).status().unwrap().success());
     }
 
@@ -228,7 +238,7 @@ mod tests {
         let checkpoint = checkpoint(id);
         assert!(file.save(Some(checkpoint.clone())));
         assert_eq!(new("a", id).read().unwrap().core, Some(checkpoint));
-        file.content.speaks += 1;
+        file.content.protocol += 1;
         assert!(file.write());
         assert_eq!(new("a", id).read().unwrap().core, None);
         assert_eq!(new("b", id).read(), None);

@@ -232,7 +232,7 @@ impl Plan<'_> {
                 ],
             )
         };
-        let lives_elsewhere = |of: IpVersion| {
+        let is_remote = |of: IpVersion| {
             let (client, set) = match of.is_v4 {
                 true => (Field::IpDaddr, REMOTE_CONNECTIONS4),
                 false => (Field::Ip6Daddr, REMOTE_CONNECTIONS6),
@@ -240,7 +240,7 @@ impl Plan<'_> {
             let is_listed = Statement::In(Expr::FieldPair(client, Field::TcpDport), set.into());
             rule("Connections that are known to be on another host.", "", vec![is_listed, goto(REPLY)])
         };
-        let listed = self.versions().filter(|_| self.tracked).map(lives_elsewhere);
+        let listed = self.versions().filter(|_| self.tracked).map(is_remote);
         chains.extend([
             chain(
                 INHERITED,
@@ -330,8 +330,9 @@ impl Plan<'_> {
             ),
         ];
         if !self.vips6.is_empty() {
-            let asks = Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Eq, super::ND_SOLICIT);
-            rules.push(rule("The same for IPv6.", "", vec![asks, accept()]));
+            let is_solicitation =
+                Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Eq, super::ND_SOLICIT);
+            rules.push(rule("The same for IPv6.", "", vec![is_solicitation, accept()]));
         }
         rules.push(rule("Only while the lease is valid.", "", vec![jump(FENCE)]));
         for of in self.versions() {
@@ -339,11 +340,14 @@ impl Plan<'_> {
                 true => (Field::IpDaddr, GATEWAYS4, SOURCE4),
                 false => (Field::Ip6Daddr, GATEWAYS6, SOURCE6),
             };
-            let whose = self.slice_of(client.by_address(self.rest.affinity));
+            let source_slice = self.slice_of(client.by_address(self.rest.affinity));
             rules.push(rule(
                 "One host replies to packets for the gateway itself, such as a ping.",
                 "",
-                vec![Statement::In(Expr::Field(field), set.into()), Statement::Vmap(whose, OUTGOING.into())],
+                vec![
+                    Statement::In(Expr::Field(field), set.into()),
+                    Statement::Vmap(source_slice, OUTGOING.into()),
+                ],
             ));
         }
         for error in self.icmp_errors() {
@@ -429,11 +433,11 @@ impl Plan<'_> {
         let by_device =
             || Statement::Compare(Expr::InputName, Op::Eq, Value::Name(gateway.interface.clone()));
         let allow = |is_for: Vec<Statement>, ports: String| {
-            let asked = Statement::In(Expr::ProtocolPort, ports);
+            let is_port = Statement::In(Expr::ProtocolPort, ports);
             rule(
                 "A real server acts as a client. The gateway's chain has already looked up its slice.",
                 "real servers as clients",
-                [by_device()].into_iter().chain(is_for).chain([asked, accept()]).collect(),
+                [by_device()].into_iter().chain(is_for).chain([is_port, accept()]).collect(),
             )
         };
         // IPVS would not rewrite the server's address, so the reply would not come back through this host.

@@ -55,7 +55,7 @@ impl Plan<'_> {
 
     /// Returns the ingress rule for packets of one IP version that another host sends from a VIP to this host.
     pub(super) fn replies_to_local_clients(&self, is_v4: bool) -> Rule {
-        let (perhaps, source, vips) = match is_v4 {
+        let (prefilter, source, vips) = match is_v4 {
             true => (self.prefilter_from_vip4(), Field::IpSaddr, VIPS4),
             false => (self.prefilter_from_vip6(), Field::Ip6Saddr, VIPS6),
         };
@@ -64,7 +64,7 @@ impl Plan<'_> {
             Statement::In(Expr::Field(source), vips.into()),
             jump(FROM_CLUSTER),
         ];
-        rule("Another host replies to a local client.", "", perhaps.into_iter().chain(is_reply).collect())
+        rule("Another host replies to a local client.", "", prefilter.into_iter().chain(is_reply).collect())
     }
 
     pub(super) fn hairpin_chains(&self) -> Vec<Chain> {

@@ -142,10 +142,10 @@ impl Plan<'_> {
     pub(super) fn single_writer_container_rules(&self, is_own: &[Statement]) -> Vec<Rule> {
         let mut rules = Vec::new();
         for service in self.by_port().filter(|service| service.cut) {
-            for asks in self.service_matches(service) {
-                let served = [is_own, &asks, &[jump(&service.object_name(LOCAL_REQUEST))]].concat();
+            for is_request in self.service_matches(service) {
+                let served = [is_own, &is_request, &[jump(&service.object_name(LOCAL_REQUEST))]].concat();
                 rules.push(rule("As this host's own programs, while it serves.", &service.name, served));
-                let unserved = [asks, vec![Statement::Counter, drop()]].concat();
+                let unserved = [is_request, vec![Statement::Counter, drop()]].concat();
                 rules.push(rule(
                     "The server here would be a second writer.",
                     "served by another host",
@@ -162,14 +162,14 @@ impl Plan<'_> {
             (!self.vips6.is_empty(), self.prefilter_to_vip6(), Field::Ip6Daddr, VIPS6),
         ];
         let entry =
-            versions.into_iter().filter(|(there, ..)| *there).map(|(_, perhaps, destination, vips)| {
+            versions.into_iter().filter(|(there, ..)| *there).map(|(_, prefilter, destination, vips)| {
                 let is_local_client = [
                     Statement::In(Expr::Field(destination), vips.into()),
                     Statement::Compare(Expr::OutputName, Op::Eq, Value::Name(LOOPBACK.into())),
                     goto(LOCAL_REQUEST),
                 ];
                 let why = "For a VIP. Packets that IPVS forwards pass here too, but are not routed to lo.";
-                rule(why, "", perhaps.into_iter().chain(is_local_client).collect())
+                rule(why, "", prefilter.into_iter().chain(is_local_client).collect())
             });
         let mut chains = vec![
             hooked(

@@ -234,10 +234,10 @@ pub fn ruleset(wanted: &DesiredState) -> Ruleset {
 /// If a service exists in only one of the states, its name is returned as the error, because different services need
 /// different tables.
 pub(crate) fn edits(from: &DesiredState, to: &DesiredState) -> Result<Vec<Vec<Edit>>, String> {
-    if let Some(gone) =
+    if let Some(missing) =
         from.services.iter().find(|old| !to.services.iter().any(|new| old.has_same_rules(new)))
     {
-        return Err(gone.name.clone());
+        return Err(missing.name.clone());
     }
     let lease = to.lease.map(|lease| lease::edit(Some(lease), to.longest_lease));
     let mut edits: Vec<Vec<Edit>> =
@@ -499,10 +499,10 @@ mod tests {
         assert_eq!(families, [Family::Netdev, Family::Inet, Family::Arp]);
         let chains = rules.tables.iter().flat_map(|t| &t.chains);
         let statements: Vec<&Statement> = chains.flat_map(|c| &c.rules).flat_map(|r| &r.statements).collect();
-        let asks = |s: &&Statement| {
+        let uses_conntrack = |s: &&Statement| {
             matches!(s, Statement::CtEstablished | Statement::Assured | Statement::TcpNotSyn)
         };
-        assert!(!statements.iter().any(asks), "{statements:#?}");
+        assert!(!statements.iter().any(uses_conntrack), "{statements:#?}");
         // The only frames exempted from the host's own connection tracking are those that another bridge forwards.
         assert_eq!(statements.iter().filter(|s| ***s == Statement::NoTrack).count(), 1);
     }

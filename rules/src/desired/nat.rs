@@ -83,8 +83,10 @@ impl Plan<'_> {
                     });
                     continue;
                 };
-                let asked = service.ports.iter().flatten().map(|(_, asked)| *asked);
-                keys.extend(asked.map(|asked| endpoint_key(address, port.unwrap_or(asked))));
+                let virtual_port = service.ports.iter().flatten().map(|(_, virtual_port)| *virtual_port);
+                keys.extend(
+                    virtual_port.map(|virtual_port| endpoint_key(address, port.unwrap_or(virtual_port))),
+                );
             }
         }
         keys

@@ -130,7 +130,7 @@ impl Plan<'_> {
             return None;
         }
         let about_vips = || Statement::In(Expr::Field(Field::ArpDaddrIp), VIPS4.into());
-        let asked = vec![
+        let incoming = vec![
             rule(
                 "Only the macvlan interface answers ARP requests for a VIP.",
                 "",
@@ -147,7 +147,7 @@ impl Plan<'_> {
                 ],
             ),
         ];
-        let said = vec![rule(
+        let outgoing = vec![rule(
             "Guard: no interface may announce a VIP with another MAC address.",
             "guard: VIP advertised with the wrong MAC",
             vec![
@@ -168,14 +168,14 @@ impl Plan<'_> {
                     Hook { place: HookPoint::ArpInput, priority: 0 },
                     "only the macvlan interface answers ARP for a VIP",
                     "Every incoming ARP packet, on all interfaces.",
-                    asked,
+                    incoming,
                 ),
                 hooked(
                     "arp_out",
                     Hook { place: HookPoint::ArpOutput, priority: 0 },
                     "a VIP is advertised only with the cluster MAC",
                     "Every ARP packet that the kernel sends, on all interfaces.",
-                    [self.subnet_arp_requests(), said].concat(),
+                    [self.subnet_arp_requests(), outgoing].concat(),
                 ),
             ],
         })
@@ -185,14 +185,14 @@ impl Plan<'_> {
         let service = || Value::Name(self.wanted.interface.clone());
         // If there is only one VIP of an IP version, the host's own traffic of that version leaves the rule at the
         // first comparison.
-        let elsewhere = |perhaps: Option<Statement>, address, vips: &str| {
-            let judge = [
+        let elsewhere = |prefilter: Option<Statement>, address, vips: &str| {
+            let divert = [
                 Statement::Compare(Expr::InputName, Op::Ne, service()),
                 Statement::In(Expr::Field(address), vips.into()),
                 goto(OTHER_INTERFACE),
             ];
             let why = "Packets from the service interface have already passed the slice lookup.";
-            rule(why, "", perhaps.into_iter().chain(judge).collect())
+            rule(why, "", prefilter.into_iter().chain(divert).collect())
         };
         let mut rules = Vec::new();
         if !self.vips4.is_empty() {

@@ -345,8 +345,9 @@ impl Plan<'_> {
             {
                 if there {
                     let is_this = Statement::Compare(Expr::Protocol, Op::Eq, protocol);
-                    let judge = self.slice_lookup_for(service, vec![is_this], of.with_port(service.affinity));
-                    rules.push(rule("Hash the client's address.", comment, judge));
+                    let lookup =
+                        self.slice_lookup_for(service, vec![is_this], of.with_port(service.affinity));
+                    rules.push(rule("Hash the client's address.", comment, lookup));
                 }
             }
             rules.push(drop_unmapped_slice());

@@ -33,8 +33,8 @@ pub(super) fn virtual_endpoints(wanted: &DesiredState, service: &Service) -> Opt
     let ports: BTreeSet<u16> = service.ports.iter().flatten().map(|(_, port)| *port).collect();
     let is_kept = |server: &RealServer| !matches!(server.at, ServerLocation::Address { port: Some(_), .. });
     let are_kept = wanted.forward_of(service).is_some_and(|forward| forward.servers.iter().all(is_kept));
-    let is_told = ports.len() == 1 || are_kept && (1..=PORTS).contains(&ports.len());
-    (of_v4 <= 1 && vips.len() - of_v4 <= 1 && is_told).then_some(VirtualEndpoints { vips, ports })
+    let is_port_known = ports.len() == 1 || are_kept && (1..=PORTS).contains(&ports.len());
+    (of_v4 <= 1 && vips.len() - of_v4 <= 1 && is_port_known).then_some(VirtualEndpoints { vips, ports })
 }
 
 /// Name of the set of a service's real servers of one IP version.
@@ -67,7 +67,10 @@ impl Plan<'_> {
                 ServerLocation::Address { address, port, masquerade: false }
                     if address.is_ipv4() == of.is_v4 =>
                 {
-                    ports.iter().map(|asked| endpoint_key(address, port.unwrap_or(*asked))).collect()
+                    ports
+                        .iter()
+                        .map(|virtual_port| endpoint_key(address, port.unwrap_or(*virtual_port)))
+                        .collect()
                 }
                 _ => Vec::new(),
             };

@@ -60,8 +60,10 @@ impl Plan<'_> {
                 _ => None,
             });
             seen.flat_map(move |(address, port)| {
-                let (to, asked) = (to.clone(), service.ports.iter().flatten());
-                asked.map(move |(protocol, asked)| (address, *protocol, port.unwrap_or(*asked), to.clone()))
+                let (to, virtual_ports) = (to.clone(), service.ports.iter().flatten());
+                virtual_ports.map(move |(protocol, virtual_ports)| {
+                    (address, *protocol, port.unwrap_or(*virtual_ports), to.clone())
+                })
             })
         })
     }

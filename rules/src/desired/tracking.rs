@@ -209,11 +209,11 @@ impl Plan<'_> {
         port: Expr,
         gossip_port: Field,
     ) -> Vec<Rule> {
-        let [(perhaps4, address4), (perhaps6, address6)] = addresses;
+        let [(prefilter4, address4), (prefilter6, address6)] = addresses;
         let mut rules = Vec::new();
         let ports = !self.untracked_ports().is_empty();
-        let mut untracked = |perhaps: Option<Statement>, address, only: Option<Value>, vips: &str, icmp| {
-            let after_test = |rest: Vec<Statement>| perhaps.iter().cloned().chain(rest).collect();
+        let mut untracked = |prefilter: Option<Statement>, address, only: Option<Value>, vips: &str, icmp| {
+            let after_test = |rest: Vec<Statement>| prefilter.iter().cloned().chain(rest).collect();
             let ours = match only {
                 Some(vip) => Statement::Compare(Expr::Field(address), Op::Eq, vip),
                 None => Statement::In(Expr::Field(address), vips.into()),
@@ -240,10 +240,16 @@ impl Plan<'_> {
             }
         };
         if !self.vips4.is_empty() {
-            untracked(perhaps4, address4, self.only_vip(&self.vips4).map(Value::Ipv4), VIPS4, ICMP);
+            untracked(prefilter4, address4, self.only_vip(&self.vips4).map(Value::Ipv4), VIPS4, ICMP);
         }
         if !self.vips6.is_empty() {
-            untracked(perhaps6, address6, self.only_vip(&self.vips6).map(Value::Ipv6), VIPS6, IPPROTO_ICMPV6);
+            untracked(
+                prefilter6,
+                address6,
+                self.only_vip(&self.vips6).map(Value::Ipv6),
+                VIPS6,
+                IPPROTO_ICMPV6,
+            );
         }
         if let Some(gossip) = self.wanted.gossip {
             let (field, address) = match gossip.ip() {

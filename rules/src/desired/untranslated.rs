@@ -65,10 +65,11 @@ impl Plan<'_> {
         let mut ports = BTreeSet::new();
         for forward in self.ipvs_gateway_services() {
             let service = self.by_port().find(|service| service.name == forward.service);
-            for (protocol, asked) in service.iter().flat_map(|service| service.ports.iter().flatten()) {
+            for (protocol, virtual_port) in service.iter().flat_map(|service| service.ports.iter().flatten())
+            {
                 ports.extend(
                     unmasqueraded_servers(forward)
-                        .map(|(_, port)| Key::ProtocolPort(*protocol, port.unwrap_or(*asked))),
+                        .map(|(_, port)| Key::ProtocolPort(*protocol, port.unwrap_or(*virtual_port))),
                 );
             }
         }

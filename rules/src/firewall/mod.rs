@@ -157,18 +157,18 @@ impl Firewall {
         let kind = if packet.is_reply { Kind::Outgoing } else { Kind::Incoming };
         let mut bases = self.base_chains(packet, kind);
         bases.sort_by_key(|(base, ..)| base.order);
-        let mut fate = Outcome::Passes;
+        let mut outcome = Outcome::Passes;
         for (Base { drops, .. }, table, name) in bases {
             let exits = table.walk(name, packet, DEPTH);
             let passes = exits.accepts || exits.falls && !drops;
             let dropped = exits.drops || exits.falls && drops;
             match (passes, dropped) {
                 (false, true) => return Outcome::Dropped { by: format!("{} {name}", table.name) },
-                (true, true) => fate = Outcome::Unknown,
+                (true, true) => outcome = Outcome::Unknown,
                 _ => {}
             }
         }
-        fate
+        outcome
     }
 }
 

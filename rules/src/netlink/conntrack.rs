@@ -214,9 +214,9 @@ fn delete_entries(socket: &mut Socket, select: impl Fn(&[u8]) -> Option<Vec<u8>>
 fn tuple_to_delete(entry: &[u8], vips: &[IpAddr], servers: &[FailedServer]) -> Option<Vec<u8>> {
     let (original, reply) = (attribute(entry, CTA_TUPLE_ORIG)?, attribute(entry, CTA_TUPLE_REPLY)?);
     let to_vip = vips.contains(&address(original, CTA_IP_V4_DST, CTA_IP_V6_DST)?);
-    let asked = port(original, CTA_PROTO_DST_PORT)?;
+    let virtual_port = port(original, CTA_PROTO_DST_PORT)?;
     let answers = (address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?, port(reply, CTA_PROTO_SRC_PORT)?);
-    let is_it = |server: &&FailedServer| answers == (server.address, server.port.unwrap_or(asked));
+    let is_it = |server: &&FailedServer| answers == (server.address, server.port.unwrap_or(virtual_port));
     let server = servers.iter().find(is_it).filter(|_| to_vip)?;
     let status = u32::from_be_bytes(attribute(entry, CTA_STATUS)?.try_into().ok()?);
     let goes = match attribute(attribute(original, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)? {

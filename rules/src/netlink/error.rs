@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn kernel_errors_include_advice() {
-        for (object, errno, says) in [
+        for (object, errno, expected) in [
             (Object::Batch, Errno::EPERM, "CAP_NET_ADMIN"),
             (Object::Batch, Errno::EOPNOTSUPP, "module nf_tables"),
             (Object::Table, Errno::EOPNOTSUPP, "CONFIG_NF_TABLES_NETDEV"),
@@ -260,7 +260,7 @@ mod tests {
         ] {
             let text = from_errno(object, "do this".into(), errno).to_string();
             assert!(
-                text.starts_with("cannot do this: ") && text.contains(says),
+                text.starts_with("cannot do this: ") && text.contains(expected),
                 "{object:?} {errno}: {text}"
             );
         }

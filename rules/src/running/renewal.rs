@@ -117,14 +117,14 @@ impl Netfilter {
     fn renew_by_packets(&mut self, to: &Renewal, lease: Lease) -> Result<bool, Error> {
         let quantum = Quantum::for_lease(to.longest_lease);
         let all = to.quanta_by_packets(lease);
-        let stood = std::mem::take(&mut self.frames.known_present);
-        let new = all.clone().filter(|n| !stood.contains(n));
+        let present = std::mem::take(&mut self.frames.known_present);
+        let new = all.clone().filter(|n| !present.contains(n));
         let frames = new.map(|number| frame(to.token, quantum.start(number)));
         // Elements beyond the new end of the lease can only be removed by a transaction.
         let sent = self.send_frames(&to.interface, to.interface_mac, frames)?;
         // If other processes commit so often that the set cannot be read, fall back to a transaction.
         let found = none_if_interrupted(self.lease_elements())?;
-        let mut expected = all.clone().filter(|n| stood.contains(n)).peekable();
+        let mut expected = all.clone().filter(|n| present.contains(n)).peekable();
         if let Some(found) = &found
             && expected.peek().is_some()
             && expected.all(|n| !found.contains_key(&quantum.start(n)))

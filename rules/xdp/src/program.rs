@@ -101,8 +101,8 @@ impl XdpFilter {
             return self.write_slices(to.services);
         }
         let failed = |why| Error::Map { what: "write the addresses and ports", why: root_cause(&why) };
-        for gone in self.held.vips.difference(&to.vips) {
-            self.vips.remove(gone).map_err(failed)?;
+        for removed in self.held.vips.difference(&to.vips) {
+            self.vips.remove(removed).map_err(failed)?;
         }
         for vip in &to.vips {
             self.vips.insert(vip, 1, 0).map_err(failed)?;

@@ -146,8 +146,8 @@ fn service(
         }
     }
     let track = optional(fields.get("track"), Track::Auto, |slot| slot.keyword(sink));
-    let whose = if is_default { CheckOwner::DefaultService } else { CheckOwner::Service };
-    let check = optional(fields.get("check"), Vec::new(), |slot| check::read_all(slot, whose, sink));
+    let check_owner = if is_default { CheckOwner::DefaultService } else { CheckOwner::Service };
+    let check = optional(fields.get("check"), Vec::new(), |slot| check::read_all(slot, check_owner, sink));
     // A host that fails a role check must not serve, even if it is the last one.
     let has_role_check = check.iter().flatten().any(|check| check.role);
     let usual = if has_role_check { AllFailed::Silent } else { AllFailed::Serve };

@@ -56,12 +56,12 @@ impl Node {
 
     /// Records a health check result. `why` is the failure reason, or `None` if the service is healthy.
     pub(super) fn set_health(&mut self, service: String, why: Option<String>) {
-        let ill = why.as_deref().map(shorten_reason);
-        if self.cluster.service(&service).is_none() || self.health_failures.get(&service) == ill.as_ref() {
+        let reason = why.as_deref().map(shorten_reason);
+        if self.cluster.service(&service).is_none() || self.health_failures.get(&service) == reason.as_ref() {
             return;
         }
-        match ill {
-            Some(ill) => drop(self.health_failures.insert(service.clone(), ill)),
+        match reason {
+            Some(reason) => drop(self.health_failures.insert(service.clone(), reason)),
             None => drop(self.health_failures.remove(&service)),
         }
         self.agreement.stale = true;

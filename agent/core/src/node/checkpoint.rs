@@ -185,8 +185,8 @@ impl Node {
     }
 
     fn down_peers(&self) -> BTreeMap<String, Stamp> {
-        let gone = self.membership.peers.iter().filter(|(_, p)| !p.alive);
-        gone.map(|(name, p)| (name.clone(), p.stamp)).collect()
+        let down = self.membership.peers.iter().filter(|(_, p)| !p.alive);
+        down.map(|(name, p)| (name.clone(), p.stamp)).collect()
     }
 
     /// Saves the checkpoint for the next agent. This must happen before sending the report that depends on it.

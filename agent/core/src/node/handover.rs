@@ -411,9 +411,9 @@ impl Node {
                 acquiring.insert(service.clone(), new);
             }
             let still = after.incoming.union(&after.taking);
-            let gone = before.accepted.difference(&after.accepted);
-            if !gone.is_empty() {
-                given_up.insert(service.clone(), gone);
+            let no_longer_accepted = before.accepted.difference(&after.accepted);
+            if !no_longer_accepted.is_empty() {
+                given_up.insert(service.clone(), no_longer_accepted);
             }
             let both = if self.is_rule_disabled(Broken::ReportBeforeRelease) {
                 after.clone()

@@ -85,8 +85,8 @@ impl Node {
             return Some(HoldReason::NoLink);
         }
         if self.isolation.isolated {
-            let hears = now.since(self.isolation.last_frame) < self.timing.silence_timeout();
-            return Some(match hears && self.must_stay_out(now) {
+            let is_receiving = now.since(self.isolation.last_frame) < self.timing.silence_timeout();
+            return Some(match is_receiving && self.must_stay_out(now) {
                 false => HoldReason::Isolated,
                 true if !self
                     .partition

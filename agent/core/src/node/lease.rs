@@ -142,11 +142,11 @@ impl Node {
     /// Returns the lease expiry time justified by the acknowledgements of a majority and of the peers that may take
     /// over without one.
     fn lease_from_majority(&self, now: Time) -> Option<Time> {
-        let heeds = |p: &Peer| {
+        let must_wait_for = |p: &Peer| {
             !self.is_rule_disabled(Broken::IgnoreLoneHosts) && self.may_take_over_without_majority(p)
         };
         let latest = self.lease_from_quorum(now)?;
-        self.lease_limited_by_peers(now, latest, heeds, |p| self.earliest_takeover_from_majority(p))
+        self.lease_limited_by_peers(now, latest, must_wait_for, |p| self.earliest_takeover_from_majority(p))
     }
 
     fn lease_limited_by_peers(
@@ -210,11 +210,11 @@ impl Node {
             peer.alive && (!peer.report.isolated || self.is_rule_disabled(Broken::WaitForIsolatedPeers));
         // If the peer would have taken over before we heard from it again, its first report may come from a host that
         // has since failed. A second one shows that it is running, however long the gap between the two.
-        let speaks = !is_overdue(&self.timing, peer.basis, peer.back)
+        let is_running = !is_overdue(&self.timing, peer.basis, peer.back)
             || peer.overdue_contacts > 1
             || peer.heard.since(peer.back) >= self.timing.heartbeat / 2;
         may_take_over
-            && speaks
+            && is_running
             && now.since(peer.heard) < silence
             && !self.is_rule_disabled(Broken::NoAcknowledgements)
     }

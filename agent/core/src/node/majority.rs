@@ -69,10 +69,10 @@ impl Node {
     /// - The hosts that went missing since the last agreement are not a majority.
     /// - The missing hosts have had time to learn that this host has no majority, and their leases have expired.
     pub(super) fn may_decide(&self, now: Time) -> bool {
-        let lately = |p: &Peer| p.basis.is_some_and(|basis| basis + self.timing.lease > now);
+        let is_recent = |p: &Peer| p.basis.is_some_and(|basis| basis + self.timing.lease > now);
         self.partition == Partition::Majority
-            || self.is_majority(|p| lately(p) && !self.has_just_restarted(p, now))
-            || self.missing_hosts_lack_majority(now) && self.membership.live_peers().all(lately)
+            || self.is_majority(|p| is_recent(p) && !self.has_just_restarted(p, now))
+            || self.missing_hosts_lack_majority(now) && self.membership.live_peers().all(is_recent)
             || now >= self.may_decide_alone_at()
             || self.is_rule_disabled(Broken::TakesOverUnannounced)
     }

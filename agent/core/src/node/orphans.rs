@@ -65,8 +65,8 @@ impl Orphans {
         }
         self.new_round(next_seq);
         for claims in self.listed.values_mut() {
-            for (service, gone) in slices {
-                claims.entry(service.clone()).and_modify(|listed| *listed = listed.difference(gone));
+            for (service, removed) in slices {
+                claims.entry(service.clone()).and_modify(|listed| *listed = listed.difference(removed));
             }
         }
     }

@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn stalled_host_in_large_cluster_defers_updates_to_next_heartbeat() {
-        let tells_at_once = |others: usize, heartbeat_after: u64| {
+        let sends_at_once = |others: usize, heartbeat_after: u64| {
             let names: Vec<String> = (0..others).map(|n| format!("h{n}")).collect();
             let mut node = host(&names.iter().map(String::as_str).collect::<Vec<_>>());
             let at = NOW + ms(heartbeat_after);
@@ -196,8 +196,8 @@ mod tests {
             node.outbox.queue_broadcast();
             actions(&mut node).iter().any(|action| matches!(action, Action::Publish { .. }))
         };
-        assert!(tells_at_once(LARGE_CLUSTER, 100));
-        assert!(!tells_at_once(LARGE_CLUSTER, 200));
-        assert!(tells_at_once(LARGE_CLUSTER - 1, 200));
+        assert!(sends_at_once(LARGE_CLUSTER, 100));
+        assert!(!sends_at_once(LARGE_CLUSTER, 200));
+        assert!(sends_at_once(LARGE_CLUSTER - 1, 200));
     }
 }

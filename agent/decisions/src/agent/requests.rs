@@ -131,20 +131,25 @@ impl Agent {
         }
     }
 
-    fn execute(&mut self, now: Time, asker: Requester, command: AdminCommand) {
-        let is_own = matches!(asker, Requester::Operator(_));
+    fn execute(&mut self, now: Time, requester: Requester, command: AdminCommand) {
+        let is_own = matches!(requester, Requester::Operator(_));
         let persists = matches!(command, AdminCommand::PersistentDrain { .. });
-        let said: CommandResult = match commands::execute(&mut self.configs, &self.node, now, command, is_own)
-        {
+        let result: CommandResult = match commands::execute(
+            &mut self.configs,
+            &self.node,
+            now,
+            command,
+            is_own,
+        ) {
             Err(why) => Err(Refusal::Failed(why)),
             Ok(Effect::Edit(edit)) => {
-                return self.outputs.extend([Output::SavedStateChanged, Output::Edit(asker, edit)]);
+                return self.outputs.extend([Output::SavedStateChanged, Output::Edit(requester, edit)]);
             }
-            Ok(Effect::Core(input, mut said)) => {
+            Ok(Effect::Core(input, mut message)) => {
                 if self.requests.is_stopped && matches!(input, Input::Resume { .. }) {
                     // A stop cannot be cancelled, but a start that is queued behind it runs as soon as this agent
                     // exits.
-                    said += "; systemd will still stop this agent when its stop timeout expires, so run `systemctl start \
+                    message += "; systemd will still stop this agent when its stop timeout expires, so run `systemctl start \
                          onemac` now to have it started again immediately";
                 }
                 let drain = &mut self.requests.persistent_drain;
@@ -154,10 +159,10 @@ impl Agent {
                     _ => {}
                 }
                 self.handle(now, input);
-                Ok(said)
+                Ok(message)
             }
         };
-        self.reply(asker, said);
+        self.reply(requester, result);
     }
 
     /// Returns the drains that must outlast a reboot. The caller stores them before it sends a reply.
@@ -178,8 +183,8 @@ impl Agent {
     }
 
     /// Queues the reply to a command, after all outputs that the command caused.
-    pub fn reply(&mut self, asker: Requester, said: CommandResult) {
-        self.outputs.push_back(Output::Reply(asker, said));
+    pub fn reply(&mut self, requester: Requester, result: CommandResult) {
+        self.outputs.push_back(Output::Reply(requester, result));
     }
 
     /// Sends the commands that are due, and ends a stop that has waited for long enough.

@@ -96,8 +96,8 @@ fn rejects_any_flipped_bit() {
 #[test]
 fn rejects_wrong_key_or_address() {
     let (mut a, mut b) = pair();
-    let mut stranger = Authenticator::new(keys(&[8]), address(1), 11);
-    let datagram = stranger.sign(b.me, Kind::Hello, b"");
+    let mut foreign_host = Authenticator::new(keys(&[8]), address(1), 11);
+    let datagram = foreign_host.sign(b.me, Kind::Hello, b"");
     assert_eq!(b.verify(a.me, &datagram), Verified::Forged);
     let datagram = a.sign(b.me, Kind::Report, b"for b");
     assert_eq!(b.verify(address(3), &datagram), Verified::Forged, "from another address");

@@ -10,37 +10,37 @@ use crate::core_config::{DEFAULT_SERVICE, services, table};
 /// host when all hosts are healthy.
 pub fn describe(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
     let mut lines = Vec::new();
-    let mut tell = |what: &str, names: Vec<String>| {
+    let mut add_change = |what: &str, names: Vec<String>| {
         lines.extend((!names.is_empty()).then(|| format!("{what}: {}", names.join(", "))));
     };
     let hosts = |of: &ClusterConfig, not: &ClusterConfig| {
         of.hosts.iter().map(|h| h.name.clone()).filter(|name| not.host(name).is_none()).collect()
     };
-    tell("added hosts", hosts(after, before));
-    tell("removed hosts", hosts(before, after));
+    add_change("added hosts", hosts(after, before));
+    add_change("removed hosts", hosts(before, after));
     let vips = |of: &ClusterConfig, not: &ClusterConfig| {
         of.vips.iter().filter(|vip| !not.vips.contains(vip)).map(ToString::to_string).collect::<Vec<_>>()
     };
     let (added_vips, removed_vips) = (vips(after, before), vips(before, after));
     // A change of `vips` may also concern only their order or prefix lengths.
     let names_vips = !added_vips.is_empty() || !removed_vips.is_empty();
-    tell("added VIPs", added_vips);
-    tell("removed VIPs", removed_vips);
+    add_change("added VIPs", added_vips);
+    add_change("removed VIPs", removed_vips);
     let weighed = after.hosts.iter().filter_map(|host| {
         let was = before.host(&host.name)?.weight;
         (was != host.weight).then(|| format!("{} from {was} to {}", host.name, host.weight))
     });
-    tell("weights", weighed.collect());
+    add_change("weights", weighed.collect());
     let (old, new) = (services(before), services(after));
     let (kept, added): (Vec<String>, _) = new.iter().cloned().partition(|name| old.contains(name));
-    tell("added services", added);
-    tell("removed services", old.iter().filter(|name| !new.contains(name)).cloned().collect());
+    add_change("added services", added);
+    add_change("removed services", old.iter().filter(|name| !new.contains(name)).cloned().collect());
     let changed = kept.iter().filter(|name| before.service(name) != after.service(name));
-    tell("changed services", changed.cloned().collect());
+    add_change("changed services", changed.cloned().collect());
     let digests = |config: &ClusterConfig| keys::digests(&config.to_yaml(), &[0; 32]);
     let other = keys::differing_keys(&digests(before), &digests(after)).into_iter();
     let is_described = |key: &str| ["hosts", "services"].contains(&key) || key == "vips" && names_vips;
-    tell("other changed keys", other.filter(|key| !is_described(key)).map(Into::into).collect());
+    add_change("other changed keys", other.filter(|key| !is_described(key)).map(Into::into).collect());
     let moves = kept.iter().filter_map(|service| {
         let all = |of: &ClusterConfig| {
             table(of, service, &of.hosts.iter().map(|h| h.name.clone()).collect::<Vec<_>>())
@@ -49,7 +49,7 @@ pub fn describe(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
         let moved = (0..after.slices).filter(|slice| from.owner(*slice) != to.owner(*slice)).count();
         (moved > 0).then(|| format!("{} % of {service}", (moved * 100).div_ceil(after.slices as usize)))
     });
-    tell("clients that move to another host", moves.collect());
+    add_change("clients that move to another host", moves.collect());
     lines
 }
 
@@ -114,8 +114,8 @@ mod tests {
             ..ConnectionTracking::default()
         };
         let sources = Sources::from([("default".into(), ["web".into(), "dns".into()].into())]);
-        let said = describe_broken_connections(&follow(&["web"]), &follow(&["mail"]), &sources);
-        assert!(said.contains("that web loses"), "{said}");
+        let description = describe_broken_connections(&follow(&["web"]), &follow(&["mail"]), &sources);
+        assert!(description.contains("that web loses"), "{description}");
         assert_eq!(describe_broken_connections(&follow(&["web"]), &follow(&["default"]), &sources), "");
         assert_eq!(describe_broken_connections(&follow(&["web"]), &follow(&["mail"]), &Sources::new()), "");
     }

@@ -108,9 +108,9 @@ impl ProbeHistory {
     /// Updates the set of live hosts. This must be called regularly. A long gap between calls means that this host
     /// stalled, possibly along with its neighbours, so probes missed during the gap are not counted.
     pub fn set_live_hosts(&mut self, now: Time, alive: &[&str]) {
-        let stood = now.since(std::mem::replace(&mut self.met, now));
-        if stood >= STALL_THRESHOLD.max(self.lease / 2) {
-            self.shift_timestamps(stood);
+        let stalled_for = now.since(std::mem::replace(&mut self.met, now));
+        if stalled_for >= STALL_THRESHOLD.max(self.lease / 2) {
+            self.shift_timestamps(stalled_for);
         }
         if !alive.is_empty()
             && alive.len() == self.known.len()

@@ -164,8 +164,9 @@ impl Body {
             return None;
         }
         let (isolated, candidate) = (has(ISOLATED), has(CANDIDATE));
-        let Report { state: was, isolated: was_deaf, candidate: was_candidate, view: old, .. } = *self.report;
-        if (was, was_deaf, was_candidate, old) != (state, isolated, candidate, view) {
+        let Report { state: was, isolated: was_isolated, candidate: was_candidate, view: old, .. } =
+            *self.report;
+        if (was, was_isolated, was_candidate, old) != (state, isolated, candidate, view) {
             let before = Report::clone(&self.report);
             self.report = Arc::new(Report { state, isolated, candidate, view, ..before });
         }

@@ -76,10 +76,10 @@ impl Exchange {
             return false;
         };
         let order = |missing: Option<Missing>, tag: u16| (missing, tag ^ from.tag ^ receiver.tag);
-        let hears = |missing: Option<Missing>| missing < Some(Missing::Everything);
+        let receives = |missing: Option<Missing>| missing < Some(Missing::Everything);
         let reaches = |tag: u16| receiver.missing_from(tag) <= Some(Missing::Body);
         let ours = self.missing(now, sender);
-        if !hears(ours) || !reaches(self.tag) || !self.is_recent(now, receiver.last_received()) {
+        if !receives(ours) || !reaches(self.tag) || !self.is_recent(now, receiver.last_received()) {
             return false;
         }
         let better = self.peers.iter().filter(|(name, peer)| {
@@ -87,7 +87,7 @@ impl Exchange {
             name.as_str() != sender
                 && name.as_str() != to
                 && self.is_recent(now, peer.last_received())
-                && hears(missing)
+                && receives(missing)
                 && reaches(peer.tag)
                 && order(missing, peer.tag) < order(ours, self.tag)
         });

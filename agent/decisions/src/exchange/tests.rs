@@ -279,17 +279,17 @@ fn state_view_and_incarnation_changes_need_no_new_body() {
         (HostState::Leaving, false, false, Some(ViewId([8; 16]))),
         (HostState::Serving, false, false, None),
     ];
-    for (n, (state, deaf, candidate, view)) in stands.into_iter().enumerate() {
+    for (n, (state, isolated, candidate, view)) in stands.into_iter().enumerate() {
         let report = &mut net.reports[0];
-        (report.state, report.isolated, report.candidate, report.view) = (state, deaf, candidate, view);
+        (report.state, report.isolated, report.candidate, report.view) = (state, isolated, candidate, view);
         // Host 1 starts a new incarnation within the same agent run.
         let stamp = Stamp { incarnation: 1001 + n as u64 * 300, seq: 5 };
         net.reports[0].heard.insert(name(1), stamp);
         net.heartbeat_of(0, &Recipients::All);
         for at in [1, 2] {
             let (heard, _) = &net.heard[at][&name(0)];
-            let Report { state: is, isolated: is_deaf, candidate: is_one, view: has, .. } = *heard.report;
-            assert_eq!((is, is_deaf, is_one, has), (state, deaf, candidate, view));
+            let Report { state: is, isolated: is_isolated, candidate: is_one, view: has, .. } = *heard.report;
+            assert_eq!((is, is_isolated, is_one, has), (state, isolated, candidate, view));
             assert_eq!(heard.stamp, net.reports[0].stamp);
         }
         assert_eq!(net.heard[1][&name(0)].0.acknowledged, Some(stamp));
@@ -563,18 +563,18 @@ fn largest() -> Report {
 fn reassembles_largest_report_from_out_of_order_fragments() {
     let mut report = largest();
     let host = report.host.clone();
-    let mut speaker = Exchange::new(&host, [1; 8], TIMING, at(0));
+    let mut sender = Exchange::new(&host, [1; 8], TIMING, at(0));
     let mut listener = Exchange::new("h1", [2; 8], TIMING, at(0));
-    speaker.set_hosts((0..255).map(|n| format!("{n:0>63}")), TIMING);
+    sender.set_hosts((0..255).map(|n| format!("{n:0>63}")), TIMING);
     // Add one run ID per host.
     for n in 0..255u8 {
         let mut peer = Peer::new("");
         peer.run = Some([n; 8]);
-        speaker.peers.insert(format!("{n:0>63}"), peer);
+        sender.peers.insert(format!("{n:0>63}"), peer);
     }
-    let mut words = speaker.send(at(0), (&report, &additions()), &Recipients::All).unwrap().messages;
+    let mut words = sender.send(at(0), (&report, &additions()), &Recipients::All).unwrap().messages;
     assert!(words.iter().all(|word| word.len() <= MAX_PAYLOAD_LEN));
-    let size = speaker.body.as_ref().unwrap().bytes.len();
+    let size = sender.body.as_ref().unwrap().bytes.len();
     println!("{size} bytes in {} pieces", words.len() - 1);
     assert!((MAX_BODY_LEN / 2..=MAX_BODY_LEN).contains(&size), "{size}");
     // A third of the fragments are lost and the rest arrive in reverse order. The missing ones arrive when the body is
@@ -587,8 +587,8 @@ fn reassembles_largest_report_from_out_of_order_fragments() {
         assert_eq!(hear(&mut listener, word), None);
     }
     report.stamp.seq += 1;
-    speaker.body_sent = false;
-    let again = speaker.send(at(0), (&report, &additions()), &Recipients::All).unwrap().messages;
+    sender.body_sent = false;
+    let again = sender.send(at(0), (&report, &additions()), &Recipients::All).unwrap().messages;
     let heard: Vec<_> = again.iter().filter_map(|word| hear(&mut listener, word)).collect();
     let [Message::Report(heard)] = &heard[..] else { panic!("{} reports", heard.len()) };
     assert_eq!(heard.stamp, report.stamp);
@@ -631,8 +631,8 @@ fn host_learns_previous_incarnation_that_peers_never_trusted() {
     net.datagrams_cut.clear();
     net.restart(0, 500);
     net.heartbeats(5);
-    let told = net.heard[0][&name(1)].0.acknowledged;
-    assert_eq!(told, Some(Stamp { incarnation: 1000, seq: 0 }));
+    let acknowledged_stamp = net.heard[0][&name(1)].0.acknowledged;
+    assert_eq!(acknowledged_stamp, Some(Stamp { incarnation: 1000, seq: 0 }));
 }
 
 /// The host ran a different release before its clock jumped backwards. A delayed message from that time arrives after
@@ -645,8 +645,8 @@ fn host_learns_previous_incarnation_from_delayed_other_version_message() {
     let late = Header { version: VERSION + 1, part: ServingRole::Serving, stamp, host: &name(0) }.write();
     net.deliver(0, 1, false, &late);
     net.heartbeats(3);
-    let told = net.heard[0][&name(1)].0.acknowledged;
-    assert_eq!(told, Some(Stamp { incarnation: 2000, seq: 0 }));
+    let acknowledged_stamp = net.heard[0][&name(1)].0.acknowledged;
+    assert_eq!(acknowledged_stamp, Some(Stamp { incarnation: 2000, seq: 0 }));
 }
 
 fn additions() -> Additions {

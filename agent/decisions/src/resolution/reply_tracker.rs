@@ -21,7 +21,7 @@ const LOST_RECOVERY_THRESHOLD: u32 = 3;
 /// Request schedule and reply history for one machine.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplyTracker {
-    asked: Option<Time>,
+    last_request: Option<Time>,
     /// Whether the last request is still waiting for a reply.
     open: bool,
     /// Number of consecutive unanswered requests.
@@ -33,7 +33,7 @@ pub struct ReplyTracker {
 
 impl Default for ReplyTracker {
     fn default() -> Self {
-        ReplyTracker { asked: None, open: false, misses: 0, history: u32::MAX, silent: false }
+        ReplyTracker { last_request: None, open: false, misses: 0, history: u32::MAX, silent: false }
     }
 }
 
@@ -50,20 +50,20 @@ impl ReplyTracker {
             false => interval,
         };
         let waits = waits.min(interval);
-        if self.asked.is_some_and(|at| now.since(at) < waits) {
+        if self.last_request.is_some_and(|at| now.since(at) < waits) {
             return false;
         }
         if self.open {
             self.misses += 1;
             self.note(false);
         }
-        (self.asked, self.open) = (Some(now), true);
+        (self.last_request, self.open) = (Some(now), true);
         true
     }
 
     /// Returns when the last request was sent.
-    pub fn asked(&self) -> Option<Time> {
-        self.asked
+    pub fn last_request(&self) -> Option<Time> {
+        self.last_request
     }
 
     /// Records a reply.
@@ -111,11 +111,11 @@ mod tests {
         ms: std::ops::Range<u64>,
         answers: impl Fn(u32) -> bool,
     ) -> (Option<u64>, bool) {
-        let (mut first, mut asked) = (None, 0);
+        let (mut first, mut requests) = (None, 0);
         for now in ms.step_by(50) {
             if tracker.poll_request(Time::from_millis(now), INTERVAL) {
-                asked += 1;
-                if answers(asked) {
+                requests += 1;
+                if answers(requests) {
                     tracker.record_reply();
                 }
             }

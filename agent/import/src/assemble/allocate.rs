@@ -55,14 +55,14 @@ impl Taken {
     }
 
     /// Reserves a unique service name of 1 to 32 characters from `[a-z0-9-]`.
-    pub(super) fn name(&mut self, wish: &str) -> String {
-        let wish = label(wish);
+    pub(super) fn name(&mut self, preferred: &str) -> String {
+        let preferred = label(preferred);
         let numbered = (2..).map(|n| {
             let end = format!("-{n}");
-            format!("{}{end}", &wish[..wish.len().min(32 - end.len())])
+            format!("{}{end}", &preferred[..preferred.len().min(32 - end.len())])
         });
-        let free = std::iter::once(wish.clone()).chain(numbered).find(|name| !self.names.contains(name));
-        let name = free.unwrap_or(wish);
+        let free = std::iter::once(preferred.clone()).chain(numbered).find(|name| !self.names.contains(name));
+        let name = free.unwrap_or(preferred);
         self.names.insert(name.clone());
         name
     }
@@ -109,7 +109,7 @@ impl Taken {
                     lost.push(Note::new(line, what));
                     return None;
                 }
-                let wish = name.unwrap_or_else(|| match port {
+                let preferred = name.unwrap_or_else(|| match port {
                     0 => "all-ports".to_owned(),
                     port => ports::service_name(port, &protocols),
                 });
@@ -117,7 +117,7 @@ impl Taken {
                 let fwmark = if port == 0 { self.free_mark() } else { None };
                 let served = vips.iter().copied().filter(|vip| addresses.contains(vip));
                 Some(Service {
-                    name: self.name(&wish),
+                    name: self.name(&preferred),
                     ports: ranges,
                     protocols,
                     vips: if addresses.len() == vips.len() { Vec::new() } else { served.collect() },
@@ -190,7 +190,7 @@ impl Taken {
 fn without_port(mut backends: Backends, port: u16) -> Backends {
     let own = backends.servers.iter_mut().filter_map(|server| server.check.as_mut());
     for check in own.chain(&mut backends.check) {
-        check.port = check.port.filter(|asked| *asked != port);
+        check.port = check.port.filter(|check_port| *check_port != port);
     }
     for server in &mut backends.servers {
         server.port = server.port.filter(|own| *own != port);
@@ -199,9 +199,9 @@ fn without_port(mut backends: Backends, port: u16) -> Backends {
 }
 
 /// Converts a name to 1 to 32 characters from `[a-z0-9-]`, avoiding the reserved name `default`.
-fn label(wish: &str) -> String {
+fn label(preferred: &str) -> String {
     let fit = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
-    let label: String = wish.chars().map(fit).take(32).collect();
+    let label: String = preferred.chars().map(fit).take(32).collect();
     match label.as_str() {
         "" | "default" => "service".to_owned(),
         _ => label,

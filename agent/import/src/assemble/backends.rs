@@ -31,17 +31,17 @@ pub(super) fn backends(
     let mut known = HashSet::new();
     let checks = service.checks.iter().cloned().chain(std::iter::repeat(None));
     for (real, check) in service.servers.iter().zip(checks) {
-        let mut tell =
+        let mut add_note =
             |what: String| lost.push(Note::new(real.line, format!("real server {}: {what}", real.address)));
         let address = match place(real.address, vips) {
             Ok(address) => address,
             Err(fault) => {
-                tell(format!("skipped, because it is {fault}"));
+                add_note(format!("skipped, because it is {fault}"));
                 continue;
             }
         };
         if address != ServerAddress::Local && (real.method, real.tunnel) != way {
-            tell(format!(
+            add_note(format!(
                 "skipped, because it uses the method {} while the others use {}. A service has only one method, so move it to a \
                  separate service",
                 describe_method((real.method, real.tunnel)),
@@ -50,14 +50,14 @@ pub(super) fn backends(
             continue;
         }
         if !same_family(service, real.address, vips) {
-            tell("skipped, because its IP version differs from that of the virtual service".into());
+            add_note("skipped, because its IP version differs from that of the virtual service".into());
             continue;
         }
         let server = Server {
             address,
             port: port(service, real).filter(|_| method == Method::Nat),
             weight: u16::try_from(real.weight).unwrap_or_else(|_| {
-                tell(format!("its weight {} is reduced to the maximum of {}", real.weight, u16::MAX));
+                add_note(format!("its weight {} is reduced to the maximum of {}", real.weight, u16::MAX));
                 u16::MAX
             }),
             u_threshold: real.u_threshold,
@@ -65,34 +65,34 @@ pub(super) fn backends(
             check,
         };
         if real.l_threshold > real.u_threshold {
-            tell(format!("its lower threshold {} is reduced to the upper threshold", real.l_threshold));
+            add_note(format!("its lower threshold {} is reduced to the upper threshold", real.l_threshold));
         }
         if !known.insert((server.address, server.port)) {
-            tell("listed twice; only the first entry is used".into());
+            add_note("listed twice; only the first entry is used".into());
             continue;
         }
         servers.push(server);
     }
     let scheduler = resolve_director_servers(&mut servers, hosts, service, method, lost);
-    let mut tell = |what: String| lost.push(Note::new(service.line, what));
+    let mut add_note = |what: String| lost.push(Note::new(service.line, what));
     if servers.is_empty() {
-        tell("this virtual service is skipped, because none of its real servers can be imported".into());
+        add_note("this virtual service is skipped, because none of its real servers can be imported".into());
         return None;
     }
     if servers.len() > MAX_SERVERS {
-        tell(format!(
+        add_note(format!(
             "only the first {MAX_SERVERS} real servers are imported, which is the limit for a service"
         ));
         servers.truncate(MAX_SERVERS);
     }
     if servers.iter().all(|server| server.weight == 0) {
-        tell("all real servers have weight 0, which onemac does not allow. They get weight 1 and will receive clients".into());
+        add_note("all real servers have weight 0, which onemac does not allow. They get weight 1 and will receive clients".into());
         servers.iter_mut().for_each(|server| server.weight = 1);
     }
-    let flags = flags(service, method, &mut tell);
+    let flags = flags(service, method, &mut add_note);
     let persistence = service.persistence.map(|persistence| {
         if persistence > PERSISTENCE_MAX {
-            tell(format!(
+            add_note(format!(
                 "the persistence timeout of {} s is reduced to the maximum of 24 hours",
                 persistence.as_secs()
             ));
@@ -109,7 +109,7 @@ pub(super) fn backends(
         scheduler,
         flags,
         persistence,
-        netmask: netmask(service, &mut tell),
+        netmask: netmask(service, &mut add_note),
         fwmark: match service.target {
             Target::Mark { mark, .. } => Some(mark),
             Target::Address { .. } => None,
@@ -118,7 +118,7 @@ pub(super) fn backends(
         snat: false,
         test_client: None,
         quorum: quorum(service, &servers),
-        sorry: sorry(service, method, vips, &mut tell),
+        sorry: sorry(service, method, vips, &mut add_note),
         slow_start: None,
         inhibit_on_failure: service.inhibit_on_failure,
         servers,
@@ -202,20 +202,20 @@ fn port(service: &VirtualService, server: &RealServer) -> Option<u16> {
     }
 }
 
-fn flags(service: &VirtualService, method: Method, tell: &mut impl FnMut(String)) -> Vec<Flag> {
+fn flags(service: &VirtualService, method: Method, add_note: &mut impl FnMut(String)) -> Vec<Flag> {
     let hashes = matches!(service.scheduler, Scheduler::Sh | Scheduler::Mh);
     let mut flags = service.flags.clone();
     flags.retain(|flag| {
         let of_a_hash = ["sh-", "mh-"].iter().any(|start| flag.as_str().starts_with(start));
         if of_a_hash && !hashes {
-            tell(format!(
+            add_note(format!(
                 "the flag {flag} has no effect with the scheduler {} and is dropped",
                 service.scheduler
             ));
         }
         let forgets_answers = *flag == Flag::Ops && method == Method::Nat;
         if forgets_answers {
-            tell("the flag ops is dropped: with NAT, replies would not reach the clients".into());
+            add_note("the flag ops is dropped: with NAT, replies would not reach the clients".into());
         }
         (hashes || !of_a_hash) && !forgets_answers
     });
@@ -224,14 +224,14 @@ fn flags(service: &VirtualService, method: Method, tell: &mut impl FnMut(String)
     flags
 }
 
-fn netmask(service: &VirtualService, tell: &mut impl FnMut(String)) -> Option<Netmask> {
+fn netmask(service: &VirtualService, add_note: &mut impl FnMut(String)) -> Option<Netmask> {
     let mask = service.netmask.filter(|_| service.persistence.is_some())?;
     let ipv6 = match service.target {
         Target::Address { address, .. } => address.is_ipv6(),
         Target::Mark { ipv6, .. } => ipv6,
     };
     if ipv6 != matches!(mask, Netmask::V6(_)) {
-        tell("the persistence netmask is skipped, because its IP version differs from that of the virtual service".into());
+        add_note("the persistence netmask is skipped, because its IP version differs from that of the virtual service".into());
         return None;
     }
     Some(mask)
@@ -252,11 +252,11 @@ fn sorry(
     service: &VirtualService,
     method: Method,
     vips: &[IpAddr],
-    tell: &mut impl FnMut(String),
+    add_note: &mut impl FnMut(String),
 ) -> Option<SorryServer> {
     let (address, port) = service.sorry?;
     if !same_family(service, address, vips) {
-        tell(format!(
+        add_note(format!(
             "the sorry server {address} is skipped, because its IP version differs from that of the virtual service"
         ));
         return None;
@@ -267,7 +267,7 @@ fn sorry(
             Some(SorryServer { address, port: self::port(service, &own).filter(|_| method == Method::Nat) })
         }
         Err(fault) => {
-            tell(format!("the sorry server {address} is skipped, because it is {fault}"));
+            add_note(format!("the sorry server {address} is skipped, because it is {fault}"));
             None
         }
     }

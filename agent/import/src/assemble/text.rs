@@ -134,14 +134,14 @@ impl ConfigText {
             self.program
         );
         // Writing to a String does not fail.
-        for wish in [
+        for preferred in [
             "`cluster`: choose a name for the cluster",
             "`secret_file`: create it with `onemac keygen secret.key`",
         ]
         .into_iter()
         .chain(self.placeholders.iter().take(MAX_COMMENTS).map(|note| note.what.as_str()))
         {
-            let _ = writeln!(out, "#   {wish}");
+            let _ = writeln!(out, "#   {preferred}");
         }
         out += "\ncluster: imported\nsecret_file: secret.key\n";
         let vip = |(vip, prefix): &(IpAddr, Option<u8>)| {

@@ -184,12 +184,13 @@ impl Reader<'_> {
             }
             "SMTP_CHECK" => CheckKind::Smtp { host: value("helo_name") },
             "DNS_CHECK" => {
-                let asked = value("type").unwrap_or_else(|| "SOA".into()).to_ascii_uppercase();
-                let Some(record) = RecordType::ALL.iter().copied().find(|record| record.as_str() == asked)
+                let record_type = value("type").unwrap_or_else(|| "SOA".into()).to_ascii_uppercase();
+                let Some(record) =
+                    RecordType::ALL.iter().copied().find(|record| record.as_str() == record_type)
                 else {
                     self.report_unsupported(
                         check,
-                        format_args!("DNS_CHECK is skipped: the record type {asked} is not supported"),
+                        format_args!("DNS_CHECK is skipped: the record type {record_type} is not supported"),
                     );
                     return None;
                 };
@@ -321,7 +322,7 @@ pub(super) fn consolidate(
     let without_usual_port = |(server, check): (RealServer, Option<Check>)| {
         // A check defaults to the server's port with NAT, and to the service's port otherwise.
         let port = server.port.filter(|port| *port > 0 && server.method == Method::Nat).or(own);
-        check.map(|check| Check { port: check.port.filter(|asked| Some(*asked) != port), ..check })
+        check.map(|check| Check { port: check.port.filter(|check_port| Some(*check_port) != port), ..check })
     };
     let checks: Vec<Option<Check>> = checks.into_iter().map(without_usual_port).collect();
     match checks.first() {

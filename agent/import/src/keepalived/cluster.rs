@@ -28,7 +28,7 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
     let mut other_services = Vec::new();
     for other in sources {
         nodes::merge_notes(&mut source.lost, other.lost);
-        nodes::merge_notes(&mut source.asked, other.asked);
+        nodes::merge_notes(&mut source.to_fill_in, other.to_fill_in);
         nodes::merge_notes(&mut source.unknown, other.unknown);
         other_services.push(other.services);
     }
@@ -173,7 +173,7 @@ impl Layout {
         // Agents on the same host may share a gossip address, so each needs its own port.
         source.port_offset = 1 + place.min(1000) as u16;
         source.services.retain(|it| address(it.target).is_some_and(|address| here.contains(&address)));
-        source.asked.push(Note::general(
+        source.to_fill_in.push(Note::general(
             "this config is for an additional agent. Save it as /etc/onemac/NAME.yaml and run `systemctl enable --now onemac@NAME`",
         ));
         Ok(())

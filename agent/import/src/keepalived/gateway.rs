@@ -24,7 +24,7 @@ pub(super) fn decide(
 ) {
     source.general.router = answer == Some(true);
     if source.general.router {
-        source.asked.push(Note::general(
+        source.to_fill_in.push(Note::general(
             "`router`: every host needs IP forwarding, its own uplink address and, for NAT, a `masquerade` rule. If the VIPs \
              are not a default gateway, remove `router`, or import again with --no-router",
         ));
@@ -46,7 +46,7 @@ pub(super) fn decide(
                  dropped. Import again with --router if clients route through the VIP, or with --no-router if they do not"
             ),
         )),
-        None => source.asked.push(Note::general(
+        None => source.to_fill_in.push(Note::general(
             "`router`: if clients use a VIP as their gateway, import again with --router; otherwise their traffic is not forwarded",
         )),
     }

@@ -81,7 +81,7 @@ impl Reader<'_> {
 
     /// Adds a note that the default protocol is UDP, which few authors expect.
     fn note_udp(&mut self, block: &Statement) {
-        self.source.asked.push(Note::new(
+        self.source.to_fill_in.push(Note::new(
             block.line,
             format_args!(
                 "virtual server {} has no `protocol`, and keepalived defaults to UDP, so the service has `protocols: [udp]`. Change it \

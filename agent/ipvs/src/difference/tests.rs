@@ -92,8 +92,8 @@ fn apply(table: &mut Vec<ServiceState>, change: &Change) {
             table[there].service = Service { destinations, ..service.clone() };
         }
         Change::DeleteService(key) => {
-            let gone = table.remove(at(table, key).unwrap());
-            assert!(!gone.usage.iter().any(Usage::is_used), "{gone:?}");
+            let removed = table.remove(at(table, key).unwrap());
+            assert!(!removed.usage.iter().any(Usage::is_used), "{removed:?}");
         }
         Change::AddDestination(key, server) => {
             let there = at(table, key).unwrap();

@@ -18,8 +18,8 @@ pub fn events(run_dir: &Path, follow: bool, json: bool) -> Result<()> {
     let mut heard = Instant::now();
     let (mut after, mut answered) = (0, false);
     loop {
-        let question = format!("/events?after={after}&wait={follow}");
-        let events: Vec<Event> = match runtime.block_on(client::get(run_dir, &question)) {
+        let url_path = format!("/events?after={after}&wait={follow}");
+        let events: Vec<Event> = match runtime.block_on(client::get(run_dir, &url_path)) {
             Ok(events) => events,
             Err(_) if follow && answered && heard.elapsed() < RESTART_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(100));

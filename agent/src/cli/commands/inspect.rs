@@ -17,8 +17,8 @@ use crate::util::names::natural_sort_key;
 use crate::util::runtime::runtime;
 use crate::util::stdout::print_json;
 
-pub fn query<T: DeserializeOwned>(run_dir: &Path, question: &str) -> Result<T> {
-    runtime()?.block_on(client::get(run_dir, question))
+pub fn query<T: DeserializeOwned>(run_dir: &Path, url_path: &str) -> Result<T> {
+    runtime()?.block_on(client::get(run_dir, url_path))
 }
 
 pub fn status(run_dir: &Path) -> Result<Status> {

@@ -129,10 +129,10 @@ fn describe(input: &Input) -> String {
     match input {
         Input::Tick => "timer".into(),
         Input::ReportsReceived(reports) => {
-            let says = |heard: &ReceivedReport| {
+            let describe_report = |heard: &ReceivedReport| {
                 format!("report from {}: {}", heard.report.host, summarize_report(&heard.report, heard.stamp))
             };
-            reports.iter().map(says).collect::<Vec<_>>().join("; ")
+            reports.iter().map(describe_report).collect::<Vec<_>>().join("; ")
         }
         Input::Sent { .. } => "heartbeat sent".into(),
         Input::Committed { change, ok: true } => format!("the kernel applied change {change}"),

@@ -51,13 +51,13 @@ fn open_log() -> io::Result<(Log, bool)> {
 }
 
 /// Parses the value of `ONEMAC_LOG` into a log filter. Returns the default filter if the value is empty or invalid.
-fn filter(asked: &str) -> Targets {
-    let parts: Vec<&str> = asked.split(',').map(str::trim).filter(|part| !part.is_empty()).collect();
-    let asked = parts.join(",").parse().ok().filter(|_| !parts.is_empty());
+fn filter(requested: &str) -> Targets {
+    let parts: Vec<&str> = requested.split(',').map(str::trim).filter(|part| !part.is_empty()).collect();
+    let requested = parts.join(",").parse().ok().filter(|_| !parts.is_empty());
     // chitchat warns about every dead seed in every round, although the core already reports which hosts are alive.
     // netlink_proto logs an error for every settings notification that it cannot decode.
     let quiet = [("chitchat", LevelFilter::ERROR), ("netlink_proto", LevelFilter::OFF)];
-    asked.unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO).with_targets(quiet))
+    requested.unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO).with_targets(quiet))
 }
 
 fn start_log(log: &Log, journal: bool) {
@@ -101,9 +101,9 @@ mod tests {
 
     #[test]
     fn log_filter_ignores_whitespace_and_extra_commas() {
-        let most = |asked, target| {
+        let most = |requested, target| {
             let levels = [Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
-            levels.into_iter().find(|level| filter(asked).would_enable(target, level))
+            levels.into_iter().find(|level| filter(requested).would_enable(target, level))
         };
         assert_eq!(most("debug,", "onemac"), Some(Level::DEBUG));
         assert_eq!(most("warn, onemac::gossip=debug", "onemac::gossip::socket"), Some(Level::DEBUG));

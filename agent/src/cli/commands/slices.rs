@@ -46,8 +46,8 @@ fn text(service: &str, slices: &[Slice]) -> String {
         text += &format!("  {}  {host:width$}  {:>5}  {share:5.1} %\n", signs[host], mine.len());
     }
     let moving: Vec<&Slice> = slices.iter().filter(|slice| is_moving(slice)).collect();
-    let nobody = slices.iter().filter(|slice| slice.owner.is_none()).count();
-    for (sign, count, what) in [(MOVING, moving.len(), "moving"), (UNOWNED, nobody, "no owner")] {
+    let unowned = slices.iter().filter(|slice| slice.owner.is_none()).count();
+    for (sign, count, what) in [(MOVING, moving.len(), "moving"), (UNOWNED, unowned, "no owner")] {
         if count > 0 {
             text += &format!("  {sign}  {what:width$}  {count:>5}\n");
         }

@@ -112,8 +112,8 @@ impl Driver {
             Ordered::Config(config) => self.install(config),
             Ordered::Change(change) => self.apply(change),
             Ordered::Request(request) => self.handle_request(request),
-            Ordered::Reply(asker, said) => self.reply(asker, said),
-            Ordered::ReloadReply(to, said) => drop(to.send(said)),
+            Ordered::Reply(requester, result) => self.reply(requester, result),
+            Ordered::ReloadReply(to, result) => drop(to.send(result)),
         }
     }
 

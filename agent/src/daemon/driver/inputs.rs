@@ -50,7 +50,7 @@ pub struct NoticeSources {
     pub frames: mpsc::Receiver<Sender>,
     pub path: watch::Receiver<PathState>,
     pub commits: mpsc::UnboundedReceiver<Committed>,
-    pub questions: mpsc::Receiver<ControlRequest>,
+    pub control_requests: mpsc::Receiver<ControlRequest>,
     pub signals: Signals,
 }
 
@@ -60,7 +60,7 @@ impl NoticeSources {
         self,
         gossip_ended: impl Future<Output = anyhow::Result<()>> + 'static,
     ) -> SelectAll<LocalBoxStream<'static, Notice>> {
-        let NoticeSources { mut bodies, frames, path, mut commits, questions, signals } = self;
+        let NoticeSources { mut bodies, frames, path, mut commits, control_requests, signals } = self;
         let paths = stream::unfold(path, async |mut path| {
             path.changed().await.ok()?;
             let state = path.borrow_and_update().clone();
@@ -77,7 +77,7 @@ impl NoticeSources {
             queue(frames).map(Notice::Frame).boxed_local(),
             paths.boxed_local(),
             commits.chain(stream::iter([no_commits])).boxed_local(),
-            queue(questions).map(Notice::Request).boxed_local(),
+            queue(control_requests).map(Notice::Request).boxed_local(),
             caught(signals.hangup).map(|()| Notice::Hangup).boxed_local(),
             caught(signals.terminate).map(|()| Notice::Terminate).boxed_local(),
             caught(signals.interrupt).map(|()| Notice::Terminate).boxed_local(),

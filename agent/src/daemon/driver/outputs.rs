@@ -57,8 +57,8 @@ impl Driver {
                 Output::Command(host, id, command) => {
                     self.send_sealed(&host, &PeerMessage::Command { id, command })
                 }
-                Output::Reply(asker, said) => self.run_in_order(Ordered::Reply(asker, said)),
-                Output::Edit(asker, edit) => self.edit(asker, &edit),
+                Output::Reply(requester, result) => self.run_in_order(Ordered::Reply(requester, result)),
+                Output::Edit(requester, edit) => self.edit(requester, &edit),
                 Output::ConfigApplied(sources) => self.activate(sources),
                 Output::SavedStateChanged => self.persist_state(),
                 Output::Ignored(host) => tracing::warn!(
@@ -144,7 +144,7 @@ impl Driver {
     /// Returns the connections of clients that have moved to other hosts, as of the last conntrack scan.
     fn open_connections(&self) -> OpenConnections {
         let (moving, mut open) = (self.agent.moving_slices(), OpenConnections::default());
-        for ((service, slice), connections) in self.connections.scanner.living.iter().flatten() {
+        for ((service, slice), connections) in self.connections.scanner.live.iter().flatten() {
             if moving.get(service).is_some_and(|slices| slices.contains_key(slice)) {
                 open.summary.merge(connections);
                 open.slices.insert((service.clone(), *slice));

@@ -22,7 +22,7 @@ use crate::util::clock;
 /// Minimum protocol version that supports the directors' messages about real servers.
 const MIN_REAL_SERVER_PROTOCOL: u8 = 8;
 /// Time allowed after a second termination signal for telling the other hosts that this one has left.
-const FAREWELL: Duration = Duration::from_millis(500);
+const EXIT_GRACE: Duration = Duration::from_millis(500);
 
 /// Operator requests that are waiting for a reply.
 #[derive(Default)]
@@ -36,15 +36,15 @@ pub struct Requests {
 }
 
 impl Driver {
-    pub(super) fn handle_request(&mut self, question: ControlRequest) {
-        match question {
+    pub(super) fn handle_request(&mut self, control_request: ControlRequest) {
+        match control_request {
             ControlRequest::Backend(request, answer) => {
-                let said = self.real_servers.apply_command(&self.context, request);
-                if said.is_ok() {
+                let result = self.real_servers.apply_command(&self.context, request);
+                if result.is_ok() {
                     let (message, peers) = (self.real_servers.changes_message(), self.agent.configs.peers());
                     peers.values().for_each(|host| self.transports.send(host, &message));
                 }
-                drop(answer.send(said));
+                drop(answer.send(result));
             }
             ControlRequest::Command(CommandRequest { host, command }, answer) => {
                 let now = self.now();
@@ -80,18 +80,18 @@ impl Driver {
         }
     }
 
-    fn send_reply(&mut self, asker: Requester, said: CommandResult) {
-        match asker {
+    fn send_reply(&mut self, requester: Requester, result: CommandResult) {
+        match requester {
             Requester::Host(host, id) => {
                 self.send_sealed(
                     &host,
-                    &PeerMessage::Reply { id, result: said.map_err(|why| why.to_string()) },
+                    &PeerMessage::Reply { id, result: result.map_err(|why| why.to_string()) },
                 );
             }
-            Requester::Operator(id) => match (self.requests.commands.remove(&id), said) {
-                (Some(answer), said) => drop(answer.send(said.map_err(Into::into))),
-                (None, Ok(said)) => {
-                    tracing::info!("a returning host received the current configuration: {said}")
+            Requester::Operator(id) => match (self.requests.commands.remove(&id), result) {
+                (Some(answer), result) => drop(answer.send(result.map_err(Into::into))),
+                (None, Ok(message)) => {
+                    tracing::info!("a returning host received the current configuration: {message}")
                 }
                 (None, Err(why)) => {
                     tracing::warn!("a returning host rejected the current configuration: {why}")
@@ -134,7 +134,7 @@ impl Driver {
         tracing::info!("received a second termination signal; exiting without waiting any longer");
         let now = self.now();
         self.agent.end_stop_wait(now);
-        self.requests.exit_by.get_or_insert(now + FAREWELL);
+        self.requests.exit_by.get_or_insert(now + EXIT_GRACE);
         ControlFlow::Continue(())
     }
 
@@ -160,11 +160,13 @@ impl Driver {
         let now = self.now();
         match message {
             PeerMessage::Command { id, command } => {
-                let told = format!("operator command forwarded by {from}: {command}");
+                let description = format!("operator command forwarded by {from}: {command}");
                 match self.agent.handle_forwarded_command(now, from, id, command) {
-                    true => tracing::info!("{told}"),
+                    true => tracing::info!("{description}"),
                     false => {
-                        tracing::debug!("{told}; ignored, because it expired while this agent was stalled")
+                        tracing::debug!(
+                            "{description}; ignored, because it expired while this agent was stalled"
+                        )
                     }
                 }
             }
@@ -176,7 +178,7 @@ impl Driver {
                     self.handle_peer_message(from, message);
                 }
             }
-            PeerMessage::PinnedConnections(astray) => self.real_servers.record_pinned(astray),
+            PeerMessage::PinnedConnections(pinned) => self.real_servers.record_pinned(pinned),
             PeerMessage::Shares(shares) => self.real_servers.record_shares(&from, shares),
             PeerMessage::RealServers(changes) => self.real_servers.merge_changes(&from, changes),
             PeerMessage::ListConnections { round, slices } => {

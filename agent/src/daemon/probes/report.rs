@@ -54,11 +54,11 @@ impl Probes {
                 true => self.seen_ms(now, &of.name),
                 false => PerVersion { v4: by.heard_ms, v6: by.heard_ms },
             };
-            let told = |version| {
+            let age_ms = |version| {
                 let counts = by.alive && of.alive && versions.contains(&version);
                 seen_ms.get(version).filter(|_| counts && by.report.delivery.receives_from(&of.name, version))
             };
-            ProbeAges { v4_ms: told(IpVersion::V4), v6_ms: told(IpVersion::V6) }
+            ProbeAges { v4_ms: age_ms(IpVersion::V4), v6_ms: age_ms(IpVersion::V6) }
         };
         let row = |by: &HostStatus| {
             let others = core.hosts.iter().filter(|of| of.name != by.name);
@@ -71,17 +71,17 @@ impl Probes {
     pub fn problems(&self, core: &Status, node: &Node) -> Vec<Condition> {
         let port = self.monitor.config().port;
         let alive = || core.hosts.iter().filter(|host| host.alive);
-        let sees_nobody = |by: &HostStatus, version| {
+        let receives_no_probes = |by: &HostStatus, version| {
             let lost = matches!(by.report.delivery.arrival, Arrival::Unknown | Arrival::Nothing);
             lost && alive()
                 .all(|of| of.name == by.name || !by.report.delivery.receives_from(&of.name, version))
         };
-        let nobody_is_reached = |version: &IpVersion| alive().all(|by| sees_nobody(by, *version));
+        let reaches_no_host = |version: &IpVersion| alive().all(|by| receives_no_probes(by, *version));
         // If no host receives probes, no individual host is marked as having a delivery failure.
-        let nobody = alive().nth(1).is_some()
-            && super::versions(&self.monitor.config().vips).iter().any(nobody_is_reached);
+        let no_host_reached = alive().nth(1).is_some()
+            && super::versions(&self.monitor.config().vips).iter().any(reaches_no_host);
         let is_relay_mode = self.flooding_config.is_none();
-        let nobody = nobody.then(|| match self.flooding_config.clone() {
+        let no_host_reached = no_host_reached.then(|| match self.flooding_config.clone() {
             Some(config_file) => ProbeFault::NoHostReached { config_file },
             None => ProbeFault::HostsIsolated { port },
         });
@@ -104,7 +104,7 @@ impl Probes {
                 _ => return None,
             })
         };
-        alive().filter_map(problem).chain(nobody).map(Condition::Probe).collect()
+        alive().filter_map(problem).chain(no_host_reached).map(Condition::Probe).collect()
     }
 
     /// Warns about intermittent packet loss, which gossip tolerates but which affects clients.

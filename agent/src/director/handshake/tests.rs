@@ -51,11 +51,11 @@ impl Lab {
         lab
     }
 
-    fn responds(&self, server: &str, at: &str, path: ProbePath, patience: Duration) -> bool {
+    fn responds(&self, server: &str, at: &str, path: ProbePath, timeout: Duration) -> bool {
         let key = ("web".to_owned(), server.to_owned());
-        let question = Probe { key, server: server.parse().unwrap(), at: at.parse().unwrap(), path };
-        let ask = || Ok(probe_servers(if_nametoindex("far")?, None, &[question], patience)?);
-        self.director.within(ask).unwrap().len() == 1
+        let probe = Probe { key, server: server.parse().unwrap(), at: at.parse().unwrap(), path };
+        let send_probe = || Ok(probe_servers(if_nametoindex("far")?, None, &[probe], timeout)?);
+        self.director.within(send_probe).unwrap().len() == 1
     }
 
     /// Asserts that the server eventually replies, and that it stops replying after the `undo` commands.
@@ -127,9 +127,9 @@ fn probe_succeeds_only_if_server_is_fully_configured() {
         lab.assert_requires(("10.0.0.2", "192.0.2.53:80", way), &[&drop4], &[&add4]);
         lab.assert_requires(("2001:db8:1::2", "[2001:db8::53]:80", way), &[&drop6], &[&add6]);
     }
-    let nobody = ProbePath::Tunnelled(Tunnel::Gue { port: 1 });
+    let closed_port = ProbePath::Tunnelled(Tunnel::Gue { port: 1 });
     assert!(
-        !lab.responds("10.0.0.2", "192.0.2.53:80", nobody, Duration::from_millis(500)),
+        !lab.responds("10.0.0.2", "192.0.2.53:80", closed_port, Duration::from_millis(500)),
         "no tunnel's end"
     );
 

@@ -163,7 +163,7 @@ impl State {
                     self.shared.check_queued.store(false, Ordering::Release);
                     self.check();
                     if let Some(done) = done {
-                        self.traced.take_if(|(_, asked)| clock::now().since(*asked) >= TRACED);
+                        self.traced.take_if(|(_, requested_at)| clock::now().since(*requested_at) >= TRACED);
                         self.trace(self.traced.is_some());
                         self.check_misdirected();
                         let not_routed = self.rules.unrouted_destinations(&self.wanted).unwrap_or_default();

@@ -31,10 +31,10 @@ pub enum Delivery {
 }
 
 /// Delivers every event with an ID greater than `after` to the command. Never returns.
-pub async fn deliver(mut hook: Hook, run_dir: &Path, mut after: u64, tell: impl Fn(Delivery)) {
+pub async fn deliver(mut hook: Hook, run_dir: &Path, mut after: u64, report: impl Fn(Delivery)) {
     loop {
-        let question = format!("/events?after={after}&wait=true");
-        let Ok(events) = client::get::<Vec<Event>>(run_dir, &question).await else {
+        let url_path = format!("/events?after={after}&wait=true");
+        let Ok(events) = client::get::<Vec<Event>>(run_dir, &url_path).await else {
             tokio::time::sleep(RECONNECT_DELAY).await;
             continue;
         };
@@ -43,13 +43,13 @@ pub async fn deliver(mut hook: Hook, run_dir: &Path, mut after: u64, tell: impl 
         let first = events[events.len().saturating_sub(MAX_BACKLOG)].id;
         let left_out = first.saturating_sub(after + 1);
         if left_out > 0 {
-            tell(Delivery::Skipped(left_out));
+            report(Delivery::Skipped(left_out));
         }
         after = last.id;
         for event in events.iter().filter(|event| event.id >= first) {
             let Ok(mut json) = serde_json::to_vec(event) else { continue };
             json.push(b'\n');
-            tell(hook.run(&json, LIMIT).await.map_or_else(Delivery::Failed, |()| Delivery::Done));
+            report(hook.run(&json, LIMIT).await.map_or_else(Delivery::Failed, |()| Delivery::Done));
         }
     }
 }

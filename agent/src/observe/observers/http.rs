@@ -37,12 +37,12 @@ const RETRY: Duration = Duration::from_secs(5);
 /// Delay after a listener error that is not specific to one connection.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
 
-/// Runs the HTTP server forever. Calls `tell` with the result whenever it starts listening or fails to.
+/// Runs the HTTP server forever. Calls `report` with the result whenever it starts listening or fails to.
 pub async fn serve(
     listen: SocketAddr,
     vips: &[IpAddr],
     source: AgentCache,
-    tell: impl Fn(Result<(), String>),
+    report: impl Fn(Result<(), String>),
 ) {
     let mut before = 0;
     let listener = loop {
@@ -54,11 +54,11 @@ pub async fn serve(
                 tokio::time::sleep(ERROR_DELAY).await;
                 continue;
             }
-            Err(error) => tell(Err(format!("cannot listen on {listen}: {error}"))),
+            Err(error) => report(Err(format!("cannot listen on {listen}: {error}"))),
         }
         tokio::time::sleep(RETRY).await;
     };
-    tell(Ok(()));
+    report(Ok(()));
     let mut connections = JoinSet::new();
     let mut handles: VecDeque<AbortHandle> = VecDeque::new();
     loop {

@@ -59,9 +59,9 @@ impl Observers {
         if config.on_event.is_empty() && config.metrics.is_none() {
             return;
         }
-        let (tell, messages) = mpsc::channel(QUEUE);
+        let (sender, messages) = mpsc::channel(QUEUE);
         let (end, ended) = oneshot::channel();
-        let serving = serve(config.clone(), run_dir, after, tell.clone());
+        let serving = serve(config.clone(), run_dir, after, sender.clone());
         let run = move || -> Result<(), String> {
             drop_realtime_priority().map_err(|error| error.to_string())?;
             let runtime = runtime().map_err(|error| error.to_string())?;
@@ -73,14 +73,14 @@ impl Observers {
             });
             Ok(())
         };
-        let failed = tell.clone();
+        let failed = sender.clone();
         let started = thread::Builder::new().name("observers".into()).spawn(move || {
             if let Err(why) = run() {
                 let _ = failed.try_send(ObserverMessage::Listening(Err(why)));
             }
         });
         if let Err(why) = started {
-            let _ = tell.try_send(ObserverMessage::Listening(Err(why.to_string())));
+            let _ = sender.try_send(ObserverMessage::Listening(Err(why.to_string())));
         }
         self.running = Some(Running { by: config.clone(), messages, _end: end });
     }
@@ -91,8 +91,8 @@ impl Observers {
             warnings.clear(&METRICS_UNAVAILABLE);
             return self.deliveries.clear_warning(warnings);
         };
-        while let Ok(told) = running.messages.try_recv() {
-            match told {
+        while let Ok(message) = running.messages.try_recv() {
+            match message {
                 ObserverMessage::Event(delivery) => self.deliveries.count(delivery),
                 ObserverMessage::Listening(listens) => {
                     let fault = listens.err().map(|error| LocalFault::MetricsUnavailable { error });
@@ -105,12 +105,12 @@ impl Observers {
 }
 
 /// Serves the configured observers forever.
-async fn serve(config: ClusterConfig, run_dir: PathBuf, after: u64, tell: mpsc::Sender<ObserverMessage>) {
+async fn serve(config: ClusterConfig, run_dir: PathBuf, after: u64, sender: mpsc::Sender<ObserverMessage>) {
     // Use `try_send` so that this thread never waits for the event loop.
     let listen = async {
         let Some(metrics) = &config.metrics else { return };
-        let tell = |listening| drop(tell.try_send(ObserverMessage::Listening(listening)));
-        http::serve(metrics.listen, &config.vips, AgentCache::new(run_dir.clone()), tell).await;
+        let report = |listening| drop(sender.try_send(ObserverMessage::Listening(listening)));
+        http::serve(metrics.listen, &config.vips, AgentCache::new(run_dir.clone()), report).await;
     };
     let deliver = async {
         if config.on_event.is_empty() {
@@ -118,7 +118,7 @@ async fn serve(config: ClusterConfig, run_dir: PathBuf, after: u64, tell: mpsc::
         }
         let hook = Hook::new(config.on_event.clone());
         hook::deliver(hook, &run_dir, after, |delivery| {
-            drop(tell.try_send(ObserverMessage::Event(delivery)))
+            drop(sender.try_send(ObserverMessage::Event(delivery)))
         })
         .await;
     };

@@ -182,7 +182,7 @@ fn ring(s: &Status, service: &Service) -> String {
         h.slices.get(&service.name).is_some_and(|slices| *slices > 0)
             && h.services.get(&service.name).is_none_or(|standing| standing.healthy)
     };
-    let nobody = match from {
+    let outage = match from {
         0.0 => r#"<tspan x="0" dy="15">not served</tspan>"#,
         _ if !s.hosts.iter().any(is_healthy) => r#"<tspan class="bad" x="0" dy="15">no healthy host</tspan>"#,
         _ => "",
@@ -192,7 +192,7 @@ fn ring(s: &Status, service: &Service) -> String {
 <circle class="nobody" r="{BAND}"/>
 <g transform="rotate(-90)">{arcs}</g>
 <g class="names">{names}</g>
-<text class="service" y="4">{}{ports}{nobody}</text>
+<text class="service" y="4">{}{ports}{outage}</text>
 </svg>
 "#,
         Text(&service.name),

@@ -68,9 +68,9 @@ impl AgentCache {
 
 /// Runs a request to completion even if the client that triggered it disconnects.
 async fn finish<T: Send + Sync + 'static>(
-    asking: impl Future<Output = QueryResult<T>> + Send + 'static,
+    request: impl Future<Output = QueryResult<T>> + Send + 'static,
 ) -> QueryResult<T> {
-    tokio::spawn(asking).await.map_err(|error| error.to_string())?
+    tokio::spawn(request).await.map_err(|error| error.to_string())?
 }
 
 /// Returns the cached response, or queries the agent if it is stale. `complete` fills in values that the agent does not
@@ -78,7 +78,7 @@ async fn finish<T: Send + Sync + 'static>(
 async fn cached_query<T: DeserializeOwned>(
     run_dir: &std::path::Path,
     copy: &Copy<T>,
-    question: &str,
+    url_path: &str,
     complete: impl FnOnce(&mut T),
 ) -> QueryResult<T> {
     let mut copy = copy.lock().await;
@@ -88,7 +88,7 @@ async fn cached_query<T: DeserializeOwned>(
         return answer.clone();
     }
     let at = Instant::now();
-    let answer = client::get(run_dir, question).await.map(|mut answer| {
+    let answer = client::get(run_dir, url_path).await.map(|mut answer| {
         complete(&mut answer);
         Arc::new(answer)
     });

@@ -398,9 +398,9 @@ mod tests {
     #[test]
     fn schema_lists_every_check_type_and_key() {
         let key = |name: &str| schema::CHECK.keys.iter().find(|key| key.name == name).unwrap();
-        let told: Vec<&str> = key("type").description.split('`').skip(1).step_by(2).collect();
+        let documented: Vec<&str> = key("type").description.split('`').skip(1).step_by(2).collect();
         let words: Vec<&str> = Type::ALL.iter().map(|kind| kind.as_str()).collect();
-        assert_eq!(told, words);
+        assert_eq!(documented, words);
         for (name, owners) in TYPE_SPECIFIC_KEYS {
             assert!(!key(name).required && !owners.is_empty(), "{name}");
         }

@@ -28,17 +28,17 @@ pub(super) enum CheckOwner {
 const DEFAULT: Check = Check::new(CheckKind::Tcp);
 
 /// Reads a service's `check`, which is one check or a list of them.
-pub(super) fn read_all(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Option<Vec<Check>> {
+pub(super) fn read_all(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<Vec<Check>> {
     if !matches!(slot.node.value, Value::List(_)) {
-        return read(slot, whose, sink).map(|check| vec![check]);
+        return read(slot, owner, sink).map(|check| vec![check]);
     }
     let entries = slot.list("a mapping with at least `type`", sink)?;
-    let checks: Vec<Check> = entries.iter().filter_map(|entry| read(entry, whose, sink)).collect();
+    let checks: Vec<Check> = entries.iter().filter_map(|entry| read(entry, owner, sink)).collect();
     (checks.len() == entries.len()).then_some(checks)
 }
 
 /// Reads one check.
-pub(super) fn read(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Option<Check> {
+pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<Check> {
     if let Value::Scalar { text, .. } = &slot.node.value
         && Type::ALL.iter().any(|kind| kind.as_str() == text)
     {
@@ -49,16 +49,16 @@ pub(super) fn read(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Optio
     let kind = check.get("type").and_then(|slot| slot.keyword::<Type>(sink));
     let port = optional(check.get("port"), None, |slot| slot.port(sink).map(Some));
     let has_port = check.get("port").is_some();
-    if whose == CheckOwner::DefaultService && !has_port && kind.is_none_or(Type::has_port) {
+    if owner == CheckOwner::DefaultService && !has_port && kind.is_none_or(Type::has_port) {
         sink.report(check.at, "the key `port` is missing under `check`")
             .expected("the port to check, because the service `default` has no `ports`");
     }
     let (interval, timeout) = times(&check, sink);
     let fall = count(check.get("fall"), DEFAULT.fall, sink);
     let rise = count(check.get("rise"), DEFAULT.rise, sink);
-    let feedback = optional(check.get("feedback"), false, |slot| feedback(slot, whose, sink));
-    let role = optional(check.get("role"), false, |slot| role(slot, whose, sink));
-    let active_only = optional(check.get("active_only"), false, |slot| active_only(slot, whose, role, sink));
+    let feedback = optional(check.get("feedback"), false, |slot| feedback(slot, owner, sink));
+    let role = optional(check.get("role"), false, |slot| role(slot, owner, sink));
+    let active_only = optional(check.get("active_only"), false, |slot| active_only(slot, owner, role, sink));
     let start_period = optional(check.get("start_period"), DEFAULT.start_period, |slot| {
         if active_only == Some(false) {
             slot.conflict(sink, "has no effect without `active_only: true`")
@@ -101,18 +101,18 @@ fn times(check: &Fields<'_>, sink: &mut Sink) -> (Option<Duration>, Option<Durat
     (interval, timeout)
 }
 
-fn feedback(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Option<bool> {
+fn feedback(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<bool> {
     let feedback = slot.boolean(sink)?;
-    if feedback && whose != CheckOwner::Servers {
+    if feedback && owner != CheckOwner::Servers {
         slot.conflict(sink, "only applies to real servers")
             .hint("move the check under `backends`, or remove `feedback`");
     }
     Some(feedback)
 }
 
-fn role(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Option<bool> {
+fn role(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<bool> {
     let role = slot.boolean(sink)?;
-    if role && whose != CheckOwner::Service {
+    if role && owner != CheckOwner::Service {
         slot.conflict(sink, "only applies to the check of a service with `ports`")
             .hint("move the check to such a service, or remove `role`");
         return None;
@@ -120,9 +120,9 @@ fn role(slot: &Slot<'_>, whose: CheckOwner, sink: &mut Sink) -> Option<bool> {
     Some(role)
 }
 
-fn active_only(slot: &Slot<'_>, whose: CheckOwner, role: Option<bool>, sink: &mut Sink) -> Option<bool> {
+fn active_only(slot: &Slot<'_>, owner: CheckOwner, role: Option<bool>, sink: &mut Sink) -> Option<bool> {
     let is_on = slot.boolean(sink)?;
-    if is_on && whose == CheckOwner::Servers {
+    if is_on && owner == CheckOwner::Servers {
         slot.conflict(sink, "does not apply to real servers").hint("remove `active_only`");
         return None;
     }

@@ -103,10 +103,10 @@ fn share(host: &Host, status: &Status) -> String {
 fn details(board: &Board) -> Vec<Line<'static>> {
     let mut lines = vec![Line::default()];
     let bad = if board.colours { Style::new().fg(Color::Red) } else { Style::new() };
-    for trouble in group_warnings(&board.status) {
-        let what = trouble.lines();
+    for group in group_warnings(&board.status) {
+        let what = group.lines();
         lines.extend(what.map(|what| Line::styled(format!("! {what}"), bad.add_modifier(Modifier::BOLD))));
-        lines.push(Line::raw(format!("  -> {}", trouble.remedy)));
+        lines.push(Line::raw(format!("  -> {}", group.remedy)));
     }
     if lines.len() == 1 {
         lines.push(Line::raw("no warnings"));

@@ -33,12 +33,12 @@ impl ReplyProxy {
             self.requests = open_request_socket(index).ok();
         }
         for frame in self.requests.iter().flat_map(frames) {
-            let Some((asker, vip)) = parse_request(&frame).filter(|(_, vip)| vips.contains(vip)) else {
+            let Some((requester, vip)) = parse_request(&frame).filter(|(_, vip)| vips.contains(vip)) else {
                 continue;
             };
-            if asker.0 != mac && is_unanswered(asker.1) {
+            if requester.0 != mac && is_unanswered(requester.1) {
                 wire.send(
-                    reply(mac, (vip, cluster_mac), asker).and_then(|it| with_router_flag(it, is_router)),
+                    reply(mac, (vip, cluster_mac), requester).and_then(|it| with_router_flag(it, is_router)),
                 );
             }
         }

@@ -62,8 +62,8 @@ pub fn open_request_socket(index: u32) -> io::Result<PacketSocket> {
         jump_if_equal(0, 1, 0),
         capture(0),
     ];
-    let questions = arp_or_icmpv6(Some(REQUEST), SOLICITATION, LENGTH as u32);
-    let program: Vec<_> = untagged.into_iter().chain(questions).collect();
+    let request_filter = arp_or_icmpv6(Some(REQUEST), SOLICITATION, LENGTH as u32);
+    let program: Vec<_> = untagged.into_iter().chain(request_filter).collect();
     PacketSocket::open_with_filter(index, libc::ETH_P_ALL as u16, &program)
 }
 
