@@ -179,7 +179,7 @@ fn page_is_responsive_self_contained_and_has_dark_mode() -> Result<()> {
     let mut browser = Browser::open(lab.host(1).netns(), lab.dir(), PAGE)?;
     // The text appears before the styles are applied, so also wait for the page to finish loading.
     lab.wait_until("the page", PATIENCE, || {
-        Ok(has(&browser.text()?, &["OK: clients are"])?
+        Ok(has(&browser.text()?, &["OK: clients go to"])?
             && browser.evaluate("document.readyState")? == "complete")
     })?;
     let paper = "getComputedStyle(document.body).backgroundColor";
