@@ -13,6 +13,7 @@ use super::announcements::Announcements;
 use super::context::Context;
 use super::event_counts::EventCounts;
 use super::event_log::EventLog;
+use super::fault_log::FaultLog;
 use super::local_checks::LocalChecks;
 use super::roles::RoleReporter;
 use super::shares::Shares;
@@ -32,6 +33,7 @@ pub struct Housekeeping {
     pub observers: Observers,
     pub roles: RoleReporter,
     pub wait_log: WaitLog,
+    pub fault_log: FaultLog,
     event_log: EventLog,
     surroundings: LocalChecks,
     announcements: Announcements,
@@ -52,6 +54,7 @@ impl Housekeeping {
             counts: EventCounts::new(),
             observers,
             wait_log: WaitLog::default(),
+            fault_log: FaultLog::default(),
             event_log,
             surroundings: LocalChecks::new(now),
             announcements: Announcements::default(),

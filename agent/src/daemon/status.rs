@@ -29,7 +29,7 @@ use super::{protocol, secrets};
 use crate::config::secret::SecretId;
 use crate::config::setup;
 use crate::control::messages::{
-    Counters, Host, MovingSlice, Owner, Service, Slice, Slices, StagedConfig, Status, View, Warning,
+    Counters, Host, MovingSlice, Owner, Problem, Service, Slice, Slices, StagedConfig, Status, View, Warning,
 };
 use crate::director::engine;
 use crate::director::updates::Servers;
@@ -90,12 +90,7 @@ impl Snapshot<'_> {
             departed_hosts(&core).partition(|condition| condition.severity() == Severity::Notice);
         problems.extend(overdue.into_iter().map(Into::into));
         problems.extend(secrets::problem(context, &core, &secrets_in_use));
-        problems.extend(self.probes.problems(&core, self.agent).into_iter().map(Into::into));
-        problems.extend(
-            resolution::problems(&context.host.name, &core, node, &context.config)
-                .into_iter()
-                .map(Into::into),
-        );
+        problems.extend(self.probe_problems(&core));
         let mut warnings = context.warnings.list();
         warnings.extend(problems.iter().cloned().map(Into::into));
         let protocol = protocol::protocol(&context.host.name, node, &core);
@@ -141,6 +136,13 @@ impl Snapshot<'_> {
             process: context.process_info(),
             protocol,
         }
+    }
+
+    /// Returns the problems that the probes of all hosts reveal.
+    pub fn probe_problems(&self, core: &CoreStatus) -> Vec<Problem> {
+        let resolution =
+            resolution::problems(&self.context.host.name, core, self.agent, &self.context.config);
+        self.probes.problems(core, self.agent).into_iter().chain(resolution).map(Into::into).collect()
     }
 
     fn state_of(&self, h: &HostStatus) -> String {

@@ -19,6 +19,8 @@ pub enum Role {
     Standby,
     /// The host is running, but a fault keeps clients away from it.
     OutOfService,
+    /// The host has had repeated faults, and gets clients only if no other host can serve them.
+    HeldDown,
     /// The local host's interface has no carrier.
     NoCarrier,
     Joining,
@@ -42,6 +44,7 @@ impl fmt::Display for Role {
             Self::Active => "active",
             Self::Standby => "standby",
             Self::OutOfService => "out of service",
+            Self::HeldDown => "held down",
             Self::NoCarrier => "no carrier",
             Self::Joining => "joining",
             Self::Drained => "drained",
@@ -91,13 +94,14 @@ impl Standing {
                 Role::OutOfService
             }
             (_, Some(Exclusion::LinkedService), _) => Role::OutOfService,
+            (_, Some(Exclusion::HeldDown), _) => Role::HeldDown,
             (.., CheckState::Pending) => Role::Joining,
             _ if service.mode == "single" => Role::Standby,
             _ => Role::Active,
         };
         let needs_reason = match excluded {
             Some(Exclusion::Check) => !matches!(check, CheckState::Failing | CheckState::Pending),
-            _ => role == Role::OutOfService && check != CheckState::Failing,
+            _ => matches!(role, Role::OutOfService | Role::HeldDown) && check != CheckState::Failing,
         };
         let held_down = service.held_down_s.filter(|_| host.name == status.host && slices == 0);
         let remark = match held_down {

@@ -132,6 +132,9 @@ impl Driver {
             self.files.checkpoint.retry_write();
             let wait = self.stop_wait(now);
             self.housekeeping.wait_log.update(now, wait);
+            let problems = self.snapshot().probe_problems(&self.agent.status(now));
+            let is_held_down = self.agent.grade_of(&self.context.host.name).is_held_down;
+            self.housekeeping.fault_log.update(now, is_held_down, &problems);
         }
     }
 

@@ -73,7 +73,9 @@ impl Snapshot<'_> {
             Some(NoDelivery) => Some("the host cannot receive or reply to VIP traffic".into()),
             Some(Check) => health.or_else(|| Some("unhealthy".into())),
             Some(LinkedService) => Some(self.linked_reason(host, service)),
-            Some(HeldDown) => Some("held down after repeated faults; it returns automatically".into()),
+            Some(HeldDown) => {
+                Some("held down after repeated pauses or network faults; it returns automatically".into())
+            }
             Some(Standby) => Some("standby (another host is active)".into()),
             None => health
                 .or_else(|| excluded(host, service).map(|excluded| format!("the host {excluded}")))

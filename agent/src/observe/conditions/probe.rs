@@ -117,12 +117,12 @@ impl ProbeFault {
             ),
             Self::DroppedOnHost { host } => Text::new(
                 format!(
-                    "VIP traffic reaches {host}, but is dropped there before the firewall's input chain, or the \
-                     replies have no route or are lost on the way"
+                    "{host} cannot serve some or all clients: either its replies have no route or are lost on the way, or \
+                     VIP traffic reaches {host}, but is dropped there before the firewall's input chain"
                 ),
-                "run `onemac status` there, and check its routes, reverse path filtering (rp_filter or `fib` rules) \
-                 and other prerouting rules, and its cable and switch port for packet loss; other hosts are serving its \
-                 clients in the meantime",
+                "if another warning names a lost route or address on that host, restore it; otherwise check its routes, \
+                 reverse path filtering (rp_filter or `fib` rules) and other prerouting rules, and its cable and switch \
+                 port for packet loss; other hosts are serving its clients in the meantime",
             ),
             Self::ProbesFiltered { host, port } => Text::new(
                 format!(
@@ -158,8 +158,8 @@ impl ProbeFault {
             }
             Self::GatewayUnreachable { router, answered, .. } if answered.is_empty() => Text::new(
                 format!("router {router} is not responding to any host"),
-                "check the router and the path to it; clients behind it cannot be reached, unless it is only \
-                 rate-limiting ARP",
+                "test the VIP from a client behind it; if that works, the router only ignores or rate-limits ARP \
+                 and neighbour solicitations; otherwise check the router and the path to it",
             ),
             Self::GatewayUnreachable { router, unanswered, answered } => Text::new(
                 format!(

@@ -208,7 +208,7 @@ fn row(s: &Status, i: usize, h: &Host) -> String {
         Role::Active => "●",
         Role::Standby | Role::WeightZero | Role::Unused => "○",
         Role::Drained | Role::Leaving | Role::Stopped => "▼",
-        Role::Joining => "▲",
+        Role::Joining | Role::HeldDown => "▲",
         Role::OutOfService
         | Role::NoCarrier
         | Role::Isolated

@@ -122,7 +122,15 @@ fn outage(status: &Status) -> Option<(Level, String)> {
 
 /// Returns the verdict for a cluster in which every client has a host.
 fn in_service(status: &Status) -> (Level, String) {
-    if let Some(urgent) = status.warnings.iter().find(|warning| warning.urgent) {
+    let is_about_router = |warning: &&Warning| warning.code == network::GATEWAY_UNREACHABLE.id;
+    if let Some(urgent) = status.warnings.iter().filter(|warning| warning.urgent).min_by_key(is_about_router)
+    {
+        if is_about_router(&urgent) {
+            // A router may forward packets although it ignores the probes.
+            let text =
+                "a router answers no probes, so it is unknown whether the clients behind it are served";
+            return (Level::Critical, text.into());
+        }
         let cause = match urgent.code == cluster::HOST_DOWN.id {
             true => "the network may be partitioned".into(),
             false => title(urgent),
@@ -208,7 +216,9 @@ fn cause(status: &Status) -> Option<String> {
         .or_else(unhealthy)
         .or_else(warning)
         .or_else(|| {
-            [Role::Stopped, Role::Leaving, Role::Joining, Role::Drained].into_iter().find_map(hosts_in)
+            [Role::HeldDown, Role::Stopped, Role::Leaving, Role::Joining, Role::Drained]
+                .into_iter()
+                .find_map(hosts_in)
         })
 }
 

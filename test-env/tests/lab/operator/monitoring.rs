@@ -1,13 +1,14 @@
-//! Tests what the status tells an unprivileged user, and what it says about an edited config file.
+//! Tests what the status tells an unprivileged user, and what it says about an edited config file or a hold-down.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
 use onemac_test_env::{Host, Lab, Plan};
 
-use super::{ensure_output, wait_for};
+use super::{ensure_output, row, wait_for};
 
 /// Runs a command as the user nobody, and returns its exit code and output.
 fn as_nobody(host: &Host, arguments: &[&str]) -> Result<(Option<i32>, String)> {
@@ -75,4 +76,23 @@ fn status_notes_an_edited_config_file() -> Result<()> {
     ensure_output(host, 0, &["reload", "--wait"], &[])?;
     ensure!(!ensure_output(host, 0, &["status"], &[])?.contains(code));
     Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hold_down_after_repeated_pauses_is_shown_and_logged() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2).lease("2s"))?;
+    let (here, paused) = (lab.host(1), lab.host(2));
+    for _ in 0..2 {
+        lab.wait_settled()?;
+        paused.signal_agent(Signal::SIGSTOP)?;
+        wait_for(&lab, "h2 to be down", || Ok(row(&here.status()?, "h2")?["state"] == "gone"))?;
+        paused.signal_agent(Signal::SIGCONT)?;
+    }
+    wait_for(&lab, "the status to show it", || {
+        Ok(here.onemac(&["status"])?.stdout.contains("h2 is held down"))
+    })?;
+    wait_for(&lab, "the log to explain it", || {
+        Ok(paused.agent_log(30).contains("held down after repeated pauses"))
+    })
 }

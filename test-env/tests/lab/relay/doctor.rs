@@ -37,7 +37,9 @@ fn recommends_relay_mode_only_if_the_network_does_not_flood() -> Result<()> {
     lab.switch().make_strict(lab.hosts())?;
     lab.hosts().iter().try_for_each(|host| {
         wait_finding(&lab, host, 1, &["cannot flood", "`link: relay`", "systemctl stop"])
-    })
+    })?;
+    let is_logged = || Ok(lab.host(1).agent_log(30).contains("[vip-traffic-not-received]"));
+    lab.wait_until("the outage to be logged", PATIENCE, is_logged).map(drop)
 }
 
 #[test]

@@ -4,7 +4,7 @@ use onemac_core::node::HoldReason;
 
 use super::*;
 use crate::control::messages::{CheckState, Exclusion, Host, Service, example};
-use crate::observe::conditions::{ClientFault, Condition, Failover, HoldContext};
+use crate::observe::conditions::{ClientFault, Condition, Failover, HoldContext, ProbeFault};
 
 /// Returns the status of hosts a and b, which share `dns` and an incidental `default`.
 fn healthy() -> Status {
@@ -141,6 +141,29 @@ fn host_without_carrier_says_so_and_does_not_call_its_peer_down() {
         assert!(text.contains(words), "{words} is missing in\n{text}");
     }
     assert!(!text.contains("joining") && !text.contains("down"), "{text}");
+}
+
+#[test]
+fn held_down_host_is_not_called_active() {
+    let mut status = healthy();
+    exclude(&mut status, 0, Exclusion::HeldDown, CheckState::Passing);
+    status.hosts[0].services.get_mut("dns").unwrap().why = Some("repeated pauses".into());
+    let text = text(&status, None, false);
+    for words in [
+        "by b; a is held down",
+        "serving no clients (held down)",
+        "held down        -  healthy; repeated pauses",
+    ] {
+        assert!(text.contains(words), "{words} is missing in\n{text}");
+    }
+}
+
+#[test]
+fn silent_router_leaves_the_outcome_open() {
+    let (router, unanswered) = ("192.0.2.1".into(), vec!["a".into(), "b".into()]);
+    let fault = ProbeFault::GatewayUnreachable { router, unanswered, answered: Vec::new() };
+    let verdict = verdict(|status| status.warnings.push(Condition::Probe(fault).into()));
+    assert!(verdict.contains("it is unknown whether the clients behind it are served"), "{verdict}");
 }
 
 #[test]

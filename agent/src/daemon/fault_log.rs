@@ -1,0 +1,87 @@
+//! Logs the faults that are derived from the cluster's state, and that therefore have no event of their own.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use onemac_core::time::Time;
+
+use crate::control::messages::Problem;
+
+/// How long a problem must last to be logged. The hosts' probe results disagree briefly whenever one of them starts.
+const GRACE: Duration = Duration::from_secs(5);
+
+#[derive(Debug, PartialEq, Eq)]
+enum Line {
+    Warning(String),
+    Info(String),
+}
+
+#[derive(Default)]
+pub struct FaultLog {
+    is_held_down: bool,
+    /// The urgent problems by their text, each with the time at which it began and whether it has been logged.
+    problems: BTreeMap<String, (Time, bool)>,
+}
+
+impl FaultLog {
+    /// Logs the start and the end of this host's hold-down and of the urgent problems. Call this about once per second.
+    pub fn update(&mut self, now: Time, is_held_down: bool, problems: &[Problem]) {
+        for line in self.changes(now, is_held_down, problems) {
+            match line {
+                Line::Warning(text) => tracing::warn!("{text}"),
+                Line::Info(text) => tracing::info!("{text}"),
+            }
+        }
+    }
+
+    fn changes(&mut self, now: Time, is_held_down: bool, problems: &[Problem]) -> Vec<Line> {
+        let mut lines = Vec::new();
+        match (std::mem::replace(&mut self.is_held_down, is_held_down), is_held_down) {
+            (false, true) => lines.push(Line::Info(
+                "this host is held down after repeated pauses or network faults: it gets new clients only if no other \
+                 host can serve them, and returns automatically after 10 s to 5 min without a fault"
+                    .into(),
+            )),
+            (true, false) => lines.push(Line::Info("this host is no longer held down".into())),
+            _ => {}
+        }
+        let mut before = std::mem::take(&mut self.problems);
+        for Problem { what, code, advice, .. } in problems.iter().filter(|problem| problem.urgent) {
+            let (since, was_logged) = before.remove(what).unwrap_or((now, false));
+            let is_due = now.since(since) >= GRACE;
+            if is_due && !was_logged {
+                lines.push(Line::Warning(format!("{what} [{code}]; {advice}")));
+            }
+            self.problems.insert(what.clone(), (since, is_due));
+        }
+        let ended = before.into_iter().filter(|(_, (_, was_logged))| *was_logged);
+        lines.extend(ended.map(|(what, _)| Line::Info(format!("resolved: {what}"))));
+        lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::observe::conditions::{Condition, ProbeFault};
+
+    #[test]
+    fn lasting_problem_is_logged_once_and_then_resolved() {
+        let problem = [Problem::from(Condition::Probe(ProbeFault::HostsIsolated { port: 7953 }))];
+        let (mut log, mut lines) = (FaultLog::default(), Vec::new());
+        for second in 0..30 {
+            let problems = if matches!(second, 0..3 | 10..20) { &problem[..] } else { &[] };
+            let changes = log.changes(Time::from_millis(second * 1000), false, problems);
+            lines.extend(changes.into_iter().map(|line| (second, line)));
+        }
+        let [(15, Line::Warning(began)), (20, Line::Info(ended))] = &lines[..] else { panic!("{lines:?}") };
+        assert!(began.contains("[vip-traffic-not-received]") && ended.starts_with("resolved: "), "{lines:?}");
+    }
+
+    #[test]
+    fn hold_down_is_logged_when_it_begins_and_ends() {
+        let mut log = FaultLog::default();
+        let counts = [false, true, true, false, false].map(|it| log.changes(Time::default(), it, &[]).len());
+        assert_eq!(counts, [0, 1, 0, 1, 0]);
+    }
+}
