@@ -298,3 +298,25 @@ impl Node {
         Some(known).filter(|_| !self.is_rule_disabled(Broken::CheckpointOmitsSilentPeers))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::testing::{NOW, host, ms, peer};
+
+    /// A lease that ignores a silent peer must shrink again if that peer returns without hearing the next agent.
+    #[test]
+    fn next_agent_knows_which_peers_were_silent() {
+        let mut before = host(&["a", "c"]);
+        peer(&mut before, "a").heard = NOW - ms(500);
+        before.save_checkpoint();
+        let mut next = host(&["a", "c"]);
+        next.resume_from(NOW, *before.saved_checkpoint().unwrap(), Some(NOW + ms(800)));
+        let silent = peer(&mut next, "a");
+        assert_eq!(
+            (silent.basis, silent.heard, silent.ack().seq),
+            (Some(Time::default()), NOW - ms(400), 10)
+        );
+        assert_eq!(peer(&mut next, "c").basis, None);
+    }
+}
