@@ -94,7 +94,7 @@ groups:
         expr: increase(onemac_lease_lapses_total[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "The lease of {{ $labels.instance }} expired, and the host lost its connections"
+          summary: "The lease of {{ $labels.instance }} expired, so the host stopped serving for a moment"
           description: "The host stalled or could not reach its peers. Check its log and `onemac events`."
 
       - alert: OnemacServiceIll

@@ -90,7 +90,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: ns-ams, instance: ns1 }
             exp_annotations:
-              summary: "The lease of ns1 expired, and the host lost its connections"
+              summary: "The lease of ns1 expired, so the host stopped serving for a moment"
               description: "The host stalled or could not reach its peers. Check its log and `onemac events`."
 
   - name: another machine uses the VIP
