@@ -56,7 +56,7 @@ impl Probes {
         for heard in self.resolution.take_received() {
             match heard {
                 ReceivedFrame::Reply(address, mac) => agent.reachability.handle_reply(address, mac.0),
-                ReceivedFrame::PeerArp(host) => agent.handle_peer_arp(now, &host),
+                ReceivedFrame::PeerArp(host, earliest) => agent.handle_peer_arp(now, earliest, &host),
             }
         }
         for frame in self.prober.clients.iter().flat_map(tap::frames) {

@@ -55,8 +55,8 @@ impl ProbeContext<'_> {
 pub(super) enum ReceivedFrame {
     /// A reply to this host from the machine with this address.
     Reply(IpAddr, MacAddr),
-    /// A peer's unsolicited ARP reply for a VIP.
-    PeerArp(String),
+    /// A peer's unsolicited ARP reply for a VIP, and the earliest time at which it can have arrived.
+    PeerArp(String, Time),
 }
 
 /// The sockets and state of the address resolution probes.
@@ -65,6 +65,8 @@ pub struct ResolutionProbes {
     monitor: ResolutionMonitor,
     sockets: Option<ReplySockets>,
     received: Vec<ReceivedFrame>,
+    /// When the sockets were last read.
+    last_read: Time,
     proxy: ReplyProxy,
     /// The MAC addresses of the routers that have replied.
     routers: BTreeMap<IpAddr, [u8; 6]>,
@@ -112,6 +114,7 @@ impl ResolutionProbes {
             let received = self.handle_reply(here, &frame);
             self.received.extend(received);
         }
+        self.last_read = here.now;
     }
 
     /// Returns the frames collected for the reachability probes since the last call.
@@ -150,6 +153,6 @@ impl ResolutionProbes {
         }
         let reply = Reply { vip: address, advertised: mac.0, sender, is_multicast: frame[0] & 1 == 1 };
         let peer = here.with_state(|local| self.monitor.record_reply(local, reply).map(str::to_owned));
-        peer.filter(|_| address.is_ipv4()).map(ReceivedFrame::PeerArp)
+        peer.filter(|_| address.is_ipv4()).map(|peer| ReceivedFrame::PeerArp(peer, self.last_read))
     }
 }
