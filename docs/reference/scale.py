@@ -58,18 +58,16 @@ def chart(lines, limits):
 def main():
     options = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     options.add_argument("--serve", type=float, default=9800, help="ns to answer a packet (a nameserver: 102,000 queries a second)")
-    options.add_argument("--reject", type=float, default=1330, help="ns to reject a packet with nftables")
-    options.add_argument("--xdp", type=float, default=890, help="ns to reject a packet with XDP")
+    options.add_argument("--reject", type=float, default=1200, help="ns to reject a packet")
     options.add_argument("--size", type=int, default=80, help="bytes of a packet")
     options.add_argument("--out", default=pathlib.Path(__file__).with_suffix(".svg"), help="where the chart goes")
     told = options.parse_args()
     nft = [most(hosts, told.serve, told.reject) for hosts in HOSTS]
-    xdp = [most(hosts, told.serve, told.xdp) for hosts in HOSTS]
     limits = [("1 Gbit/s port", port(1e9, told.size)), ("10 Gbit/s port", port(1e10, told.size))]
-    pathlib.Path(told.out).write_text(chart([("nftables", "#c33", nft), ("XDP", "#36c", xdp)], limits))
-    print("| hosts | nftables | XDP |\n|---|---|---|")
-    for hosts, a, b in zip(HOSTS, nft, xdp):
-        print(f"| {hosts} | {round(a, -4):,.0f} | {round(b, -4):,.0f} |")
+    pathlib.Path(told.out).write_text(chart([("one CPU per host", "#c33", nft)], limits))
+    print("| hosts | packets a second |\n|---|---|")
+    for hosts, rate in zip(HOSTS, nft):
+        print(f"| {hosts} | {round(rate, -4):,.0f} |")
     for name, rate in limits:
         print(f"{name}: {round(rate, -4):,.0f} packets a second")
 

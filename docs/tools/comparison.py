@@ -28,7 +28,7 @@ def read(path: Path) -> Rows:
 def failover(rows: Rows) -> list[str]:
     """Returns a bar for each setup's median outage, longest first."""
     left, width = 234, 196
-    medians = sorted(((statistics.median(row["outages_ms"]), row["keeper"]) for row in rows), reverse=True)
+    medians = sorted(((statistics.median(row["outages_ms"]), row["setup"]) for row in rows), reverse=True)
     svg = [text(12, 22, "Outage after a power failure", TITLE)]
     for index, (ms, name) in enumerate(medians):
         y, length = TOP + ROW * index, width * ms / medians[0][0]
