@@ -46,7 +46,7 @@ fn ping(stream: &mut TcpStream) {
 /// Returns the number of segments that a host has dropped because their connections are on another host.
 fn ignored_segments(host: &Host) -> u64 {
     let text = host.netns.run(|| run("nft", &["list", "chain", "inet", "onemac", "known"]));
-    let line = text.lines().find(|line| line.contains("lives elsewhere")).unwrap();
+    let line = text.lines().find(|line| line.contains("connection unknown on this host")).unwrap();
     line.split_once("packets ").unwrap().1.split(' ').next().unwrap().parse().unwrap()
 }
 
