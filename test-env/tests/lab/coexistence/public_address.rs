@@ -31,7 +31,10 @@ fn serves_without_address_in_subnet(own: fn(usize) -> Option<String>) -> Result<
         anyhow::Ok(connections.into_iter().map(|connection| connection.host).collect::<BTreeSet<_>>())
     };
     ensure!(serving_hosts()?.len() == 2, "one host serves all clients");
-    wait_clean(&lab)?;
+    // A host without an address of its own cannot send delivery probes, and warns about that after a few seconds.
+    if own(1).is_some() {
+        wait_clean(&lab)?;
+    }
     let entry = lab.router().ip(&format!("neigh show {vip}"))?;
     ensure!(entry.contains(addr::CLUSTER_MAC), "the router has learned {entry}");
 
