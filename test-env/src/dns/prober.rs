@@ -158,8 +158,9 @@ impl Prober {
                 let mut client = 0;
                 while !stop.load(Ordering::Relaxed) {
                     // If this thread was delayed, it must not send all the missed queries in one burst.
-                    next = next.max(Instant::now().checked_sub(every / 4).unwrap_or(next));
-                    while next <= Instant::now() {
+                    let now = Instant::now();
+                    next = next.max(now.checked_sub(every / 4).unwrap_or(next));
+                    while next <= now {
                         fleet.send_query(client);
                         client = (client + 1) % count;
                         next += pause;
