@@ -41,7 +41,8 @@ fn owned(host: &Host) -> u64 {
 /// Waits until these hosts own all slices and every client gets exactly one reply.
 fn wait_served_by(lab: &Lab, hosts: &[usize], clients: &Prober) -> Result<()> {
     let watch = clients.watch(Duration::from_millis(100))?;
-    lab.wait_until(&format!("hosts {hosts:?} own all slices"), PATIENCE, || {
+    // Behind a router that limits ARP for the whole network, a host may wait 20 s for its dead peer, and then listen.
+    lab.wait_until(&format!("hosts {hosts:?} own all slices"), PATIENCE * 3, || {
         let shares: Vec<u64> = hosts.iter().map(|host| owned(lab.host(*host))).collect();
         Ok(shares.iter().sum::<u64>() == 1024 && !shares.contains(&0))
     })?;

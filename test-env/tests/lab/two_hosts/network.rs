@@ -73,27 +73,6 @@ fn host_that_receives_few_frames_yields() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn host_that_receives_few_frames_yields_when_the_router_rate_limits_arp() -> Result<()> {
-    let lab = Lab::build(&Plan::hosts(2))?;
-    Scenario::RouterLimitsArp.prepare(&lab)?;
-    lab.start_nameservers()?;
-    lab.start_agents()?;
-    lab.wait_settled()?;
-    let clients = Scenario::ReceivesLittle.clients(&lab);
-    wait_served_by(&lab, &[1, 2], &clients)?;
-    // The agents need a few probes to find the limit.
-    sleep(Duration::from_secs(8));
-    // Client traffic keeps h1 from concluding that it receives nothing at all.
-    let _traffic = clients.watch(Duration::from_millis(100))?;
-    Scenario::ReceivesLittle.inject(&lab)?;
-    lab.wait_until("h2 serves all clients", PATIENCE * 3, || {
-        Ok([1, 2].map(|host| owned(lab.host(host))) == [0, 1024] && clients.udp()?.lost() == 0)
-    })
-    .map(drop)
-}
-
-#[test]
-#[ignore = "needs root"]
 fn host_that_receives_only_arp_yields() -> Result<()> {
     h2_takes_over_without_a_pause(Scenario::ReceivesOnlyArp, 1)
 }
