@@ -20,6 +20,8 @@ const RESTRICTED: [&str; 17] = [
 ];
 /// Directories that `ProtectHome=` and `PrivateTmp=` hide.
 const HIDDEN: [&str; 4] = ["/root", "/home", "/tmp", "/var/tmp"];
+/// Prefixes of the paths that a script can write to in the sandbox.
+const WRITABLE: [&str; 4] = ["/dev/", "/proc/sys/net/", "/run/onemac/", "/run/onemac@"];
 
 const MAX_SOURCED_FILES: usize = 8;
 const MAX_VARIABLES: usize = 16;
@@ -201,9 +203,7 @@ fn restricted_file(line: &str) -> Option<String> {
     let mut targets = line.split('>').skip(1).chain(line.split("tee ").skip(1));
     let is_file = |target: &str| {
         let target = target.trim_start_matches("-a ").trim_start_matches([' ', '"']);
-        target.starts_with(['/', '$'])
-            && !target.starts_with("/dev/")
-            && !target.starts_with("/proc/sys/net/")
+        target.starts_with(['/', '$']) && !WRITABLE.iter().any(|prefix| target.starts_with(prefix))
     };
     targets.any(is_file).then(|| "writes to a file".into())
 }
@@ -247,6 +247,8 @@ mod tests {
             ("pidof /usr/sbin/nginx", Some("runs `pidof` with a path")),
             ("date >> \"$LOG\"", Some("writes to a file")),
             ("date | tee -a /var/log/state", Some("writes to a file")),
+            ("cat >>/run/onemac.log", Some("writes to a file")),
+            ("cat >>/run/onemac/events", None),
             ("test -f /tmp/up", Some("uses /tmp")),
             ("ss -ltn | grep -q :80 >/dev/null 2>&1", None),
             ("systemctl is-active ssh && pidof mail", None),
