@@ -52,7 +52,7 @@ pub type Datagram = (SocketAddr, Vec<u8>);
 /// An event produced by an incoming datagram.
 #[derive(Debug)]
 pub enum Incoming {
-    /// A message ([`super::exchange`]) that the named host either originated or relayed.
+    /// A message ([`onemac_decisions::exchange`]) that the named host either originated or relayed.
     Message(String, Vec<u8>),
     /// A chitchat datagram.
     Chitchat(Datagram),

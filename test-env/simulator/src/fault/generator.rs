@@ -1,6 +1,6 @@
 //! Generates fault plans from a seed.
 //!
-//! See [`Kind`] for the kinds of runs.
+//! See [`RunKind`](crate::config::RunKind) for the kinds of runs.
 
 use super::{AdminCommand, Fault, HostSet, Incarnation, PlannedFault, pauses, persistent};
 use crate::clock::{MS, SimTime, nanos};

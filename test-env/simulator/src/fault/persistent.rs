@@ -1,4 +1,4 @@
-//! Fault plans for [`Kind::Persistent`](crate::config::Kind::Persistent) runs, in which liveness is checked while the faults
+//! Fault plans for [persistent](crate::config::RunKind::Persistent) runs, in which liveness is checked while the faults
 //! persist.
 
 use super::{Fault, Incarnation, PlannedFault};
