@@ -38,12 +38,12 @@ const DNS_FAULTS: [ServerFault; 4] = [
         },
     },
     ServerFault {
-        why: "/udp: no response within 400 ms",
+        why: "/udp: no response within",
         inject: |patient| block_health_checks(patient.host),
         repair: |patient| unblock_health_checks(patient.host),
     },
     ServerFault {
-        why: "no response within 400 ms",
+        why: "no response within",
         inject: |patient| patient.host.signal_nameserver(Signal::SIGSTOP),
         repair: |patient| patient.host.signal_nameserver(Signal::SIGCONT),
     },
@@ -68,7 +68,7 @@ const WEB_FAULTS: [ServerFault; 4] = [
     },
     ServerFault {
         // nginx is limited to one response every two seconds, and queues the other requests.
-        why: "no response within 400 ms",
+        why: "no response within",
         inject: |patient| {
             let late = "limit_req_zone $host zone=late:1m rate=30r/m;\nlimit_req zone=late burst=10000;\n";
             patient.web.reload(&patient.authority.identity(NAME)?, late)
@@ -90,7 +90,8 @@ fn repair_web(patient: &FaultTarget<'_>) -> Result<()> {
 #[ignore = "needs root"]
 fn each_fault_moves_only_the_affected_service() -> Result<()> {
     let dns = DNS.replace("record: TXT", "record: TXT, answer: served");
-    let lab = build(4, &format!("{dns}{WEB}{ECHO}"))?;
+    // A host keeps the reason of its first failure, so a busy machine must not make the checks time out.
+    let lab = build(4, &format!("{dns}{WEB}{ECHO}").replace("400ms", "1s"))?;
     let (authority, webs) = start_web_servers(&lab)?;
     lab.start_agents()?;
     for service in ["dns", "web", "echo"] {
