@@ -70,7 +70,7 @@ hosts:
 on_event: [/usr/local/sbin/told]
 services:
   # A host whose check fails has no share: the unit lets the agent run a command as another user.
-  - { name: default, check: { type: exec, command: [/bin/sh, -c, 'test "\$(id -u)" = 65534'] } }
+  - { name: default, check: { type: exec, interval: 3s, timeout: 3s, command: [/bin/sh, -c, 'test "\$(id -u)" = 65534'] } }
 END
     cp -p "$root"/etc/onemac/* "$dir/"
 }
