@@ -49,7 +49,7 @@ jobs:
 
   build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 150
     container:
       image: rust:1-bookworm
       options: --privileged --init
@@ -58,6 +58,9 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: test-env/release
       - run: test-env/artefacts
+      - run: rustup target add aarch64-unknown-linux-gnu
+      - run: test-env/release --arm64
+      - run: test-env/arm64
       - uses: actions/upload-artifact@v4
         with:
           name: dist
