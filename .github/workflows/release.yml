@@ -24,6 +24,7 @@ jobs:
           - test-env/vm -- test-env/vm.d/ipvs
           - test-env/vm -- test-env/vm.d/lvs
           - test-env/vm -- test-env/vm.d/import
+          - test-env/vm.d/nics
           - test-env/booted
           - test-env/package
           - test-env/migration
