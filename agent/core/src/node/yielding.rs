@@ -138,10 +138,11 @@ impl Node {
     /// Records that a peer has been heard, even if only part of its report arrived. If it has a better grade and this host has
     /// already left the view, the link is lossy.
     pub(super) fn record_peer_contact(&mut self, now: Time, host: &str) {
-        let is_lossy = self.is_isolated() && self.connectivity.grade.is_worse_than(&self.grade_of(host));
-        if let Some(failure) = &mut self.connectivity.failure {
-            failure.is_lossy |= is_lossy;
-            self.membership.peers.get_mut(host).into_iter().for_each(|peer| peer.partly_heard = Some(now));
+        let Some(mut failure) = self.connectivity.failure else { return };
+        failure.is_lossy |= self.is_isolated() && self.connectivity.grade.is_worse_than(&self.grade_of(host));
+        self.connectivity.failure = Some(failure);
+        if let Some(peer) = self.membership.peers.get_mut(host) {
+            peer.partly_heard = Some(now);
         }
     }
 
