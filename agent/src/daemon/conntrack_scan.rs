@@ -22,15 +22,13 @@ use crate::config::setup;
 use crate::kernel::addresses;
 use crate::util::clock;
 use crate::util::error::Result;
+use crate::util::names::NAMED_CONNECTIONS;
 
 /// Delay between a handover and the first scan, minimum interval between scans, and minimum pause as a multiple of the
 /// last scan's duration. Each scan has to list all of the host's connections.
 const FIRST: Duration = Duration::from_millis(50);
 const NEXT: Duration = Duration::from_secs(1);
 const PAUSE: u32 = 10;
-
-/// Number of connections whose clients are named to the operator.
-const NAMED_CONNECTIONS: usize = 3;
 
 /// Summary of the live connections in one or more slices.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -12,6 +12,9 @@ pub fn join_abbreviated(names: &[impl AsRef<str>]) -> String {
     }
 }
 
+/// Number of connections whose clients are named to the operator.
+pub const NAMED_CONNECTIONS: usize = 3;
+
 /// Names the clients of some of `total` connections, as in " (from 192.0.2.7:4000 and 2 more)".
 pub fn format_clients(clients: &[std::net::SocketAddr], total: u32) -> String {
     let names: Vec<String> = clients.iter().map(ToString::to_string).collect();

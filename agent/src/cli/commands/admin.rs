@@ -11,7 +11,7 @@ use super::progress::Progress;
 use crate::control::client;
 use crate::control::messages::{AdminCommand, CommandRequest, CommandResponse, MovingSlice};
 use crate::util::error::{Failure, Result};
-use crate::util::names::{format_age, format_clients, pluralize};
+use crate::util::names::{NAMED_CONNECTIONS, format_age, format_clients, pluralize};
 use crate::util::runtime::runtime;
 
 /// Interval between polls of the agent.
@@ -22,9 +22,6 @@ const ACTIVATION_POLL: Duration = Duration::from_millis(50);
 
 /// Maximum time to wait for a restarted agent to respond.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// Number of connections whose clients are named during a wait.
-const NAMED_CONNECTIONS: usize = 3;
 
 /// The first protocol version whose agents can keep a drain across a reboot.
 const PERSISTENT_DRAIN_PROTOCOL: u8 = 10;
