@@ -149,13 +149,14 @@ impl Node {
         None
     }
 
-    /// Returns whether a live host has acknowledged this incarnation and has been heard from since we started
-    /// listening. Before that, this host was isolated and no peer waited for it.
+    /// Returns whether a live host has acknowledged a report that we sent since we started listening. Before that, this
+    /// host was isolated and no peer waited for it.
     fn has_acked(&self, host: &str, since: Time) -> bool {
         let heard = self.is_rule_disabled(Broken::ReportCountsAsAck);
         // With a coarse clock, the first report can have the same timestamp as the start of the listening period.
-        let is_heard = |p: &Peer| p.alive && !p.unheard && p.heard >= since;
-        self.membership.peers.get(host).is_some_and(|p| is_heard(p) && (p.acked_seq.is_some() || heard))
+        let is_heard = |p: &Peer| p.alive && !p.unheard;
+        let is_acked = |p: &Peer| p.acked_seq.is_some() && p.basis >= Some(since);
+        self.membership.peers.get(host).is_some_and(|p| is_heard(p) && (is_acked(p) || heard))
     }
 
     /// Returns how long a host listens before it announces itself as a candidate.

@@ -402,8 +402,8 @@ fn hold_reasons_for_joining_host() {
         ),
         ("one has not answered", 1739, |n| peer(n, "a").acked_seq = None, listening(&["a"])),
         ("one does not answer", 1740, |n| peer(n, "a").acked_seq = None, None),
-        ("one was heard too early", 1000, |n| peer(n, "a").heard = NOW - ms(1001), listening(&["a"])),
-        ("one was heard in time", 1000, |n| peer(n, "a").heard = NOW - ms(1000), None),
+        ("one acks an earlier report", 100, |n| peer(n, "a").basis = Some(NOW - ms(101)), listening(&["a"])),
+        ("one acks the first report", 100, |n| peer(n, "a").basis = Some(NOW - ms(100)), None),
         ("all are dead", 1739, dead, listening(&["a", "c"])),
         ("all stay dead", 1740, dead, None),
         (
