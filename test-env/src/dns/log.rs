@@ -177,14 +177,16 @@ impl Log {
         found
     }
 
-    /// Removes this host's replies to queries that have another reply.
-    pub fn discard_duplicates_from(&mut self, host: &str) {
-        for query in self.clients.iter_mut().flat_map(|client| &mut client.queries) {
+    /// Removes the duplicates that a handover to or from `host` causes if its link reorders frames: its reply next to the other
+    /// owner's, and an owner's second reply to a relayed copy. Clients that `host` never served are left as they are.
+    pub fn discard_handover_duplicates(&mut self, host: &str) {
+        let is_answered = |query: &QueryLog| query.replies.iter().any(|reply| &*reply.host == host);
+        let clients = self.clients.iter_mut().filter(|client| client.queries.iter().any(is_answered));
+        for query in clients.flat_map(|client| &mut client.queries) {
             if query.replies.iter().any(|reply| &*reply.host != host) {
                 query.replies.retain(|reply| &*reply.host != host);
-            } else {
-                query.replies.truncate(1);
             }
+            query.replies.dedup_by(|a, b| a.host == b.host);
         }
     }
 

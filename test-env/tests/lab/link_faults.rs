@@ -182,10 +182,10 @@ fn slow(into: Delay, out: Delay, words: &[&str]) -> Result<()> {
         Ok(())
     };
     let mut log = queries_during_fault(&lab, trouble, repair)?;
-    // If h2's link reorders frames, h2 can answer a query that was delayed during a handover a second time. docs/internals/safety.md
-    // lists this limit. Duplicates among the other hosts still fail the test.
+    // If h2's link reorders frames, a query that is delayed during a handover can be answered twice. docs/internals/safety.md lists this
+    // limit. The test still fails on a duplicate for another host's client, and if two of the other hosts answer the same query.
     if !into.jitter.is_zero() {
-        log.discard_duplicates_from("h2");
+        log.discard_handover_duplicates("h2");
     }
     log.ensure_no_duplicates("through the trouble")
 }
