@@ -5,9 +5,11 @@
 
 use std::io::Read;
 use std::sync::{Arc, Weak};
-use std::thread;
+use std::time::Duration;
+use std::{fs, thread};
 
-use anyhow::Result;
+use anyhow::{Context, Result, bail};
+use nix::libc;
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 use socket2::Socket;
@@ -17,6 +19,15 @@ use crate::host::Host;
 use crate::lab::Lab;
 use crate::numbered::{PRIORITY_ABOVE_AGENTS, set_realtime_priority};
 use crate::slow_link::open;
+
+/// The system call in which an idle agent waits.
+#[cfg(target_arch = "x86_64")]
+const EPOLL_WAIT: libc::c_long = libc::SYS_epoll_wait;
+#[cfg(not(target_arch = "x86_64"))]
+const EPOLL_WAIT: libc::c_long = libc::SYS_epoll_pwait;
+/// Time for a signal to take effect, and for the frames that the agent sent before it to pass the link.
+const STOP_TIME: Duration = Duration::from_millis(20);
+const STOP_ATTEMPTS: usize = 100;
 
 /// The number of frames that wait for a paused host. Any further frames are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,14 +82,26 @@ impl Hypervisor {
         Ok(Self { directions, to_host: Injector::open(switch, &nic)? })
     }
 
-    /// Stops the host's agent and its link.
+    /// Stops the host's agent and its link, at a moment when the agent is idle. A report that it is just sending would arrive after
+    /// the pause and can cost a peer its lease, as docs/internals/safety.md explains.
     ///
     /// # Errors
-    /// Returns an error if the host has no agent.
+    /// Returns an error if the host has no agent, or if the agent is never idle.
     pub fn pause(&self, host: &Host, queue: Queue) -> Result<()> {
-        host.signal_agent(Signal::SIGSTOP)?;
-        self.hold(queue);
-        Ok(())
+        let pid = host.agent_pid().with_context(|| format!("{} has no agent", host.name()))?;
+        for _ in 0..STOP_ATTEMPTS {
+            host.signal_agent(Signal::SIGSTOP)?;
+            thread::sleep(STOP_TIME);
+            // The first word is the number of the system call in which the event loop's thread has stopped.
+            let state = fs::read_to_string(format!("/proc/{pid}/syscall"))?;
+            if state.split(' ').next().and_then(|number| number.parse().ok()) == Some(EPOLL_WAIT) {
+                self.hold(queue);
+                return Ok(());
+            }
+            host.signal_agent(Signal::SIGCONT)?;
+            thread::sleep(STOP_TIME);
+        }
+        bail!("the agent on {} is never idle", host.name())
     }
 
     /// Ends a pause. As in a real guest, the kernel handles the queued frames before the agent runs.
