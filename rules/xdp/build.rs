@@ -46,10 +46,10 @@ fn compiles(clang: &str, out: &Path) -> bool {
     match Command::new(clang).args(flags).arg(out).output() {
         Ok(done) if done.status.success() => true,
         Ok(done) => {
-            let said = String::from_utf8_lossy(&done.stderr);
+            let stderr = String::from_utf8_lossy(&done.stderr);
             println!(
                 "cargo::warning={clang} cannot compile {SOURCE}: {}",
-                said.lines().next().unwrap_or_default()
+                stderr.lines().next().unwrap_or_default()
             );
             false
         }

@@ -167,9 +167,9 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
 /// Reads the sets that the table's rules refer to.
 fn read_sets(socket: &mut Socket, home: TableId<'_>, table: &mut Table) -> Result<(), Error> {
     let steps = table.chains.values().flat_map(|chain| &chain.rules).flatten();
-    let asked: Vec<&String> =
+    let referenced: Vec<&String> =
         steps.filter_map(|step| if let Step::Lookup { set, .. } = step { Some(set) } else { None }).collect();
-    for set in read::sets(socket, home)?.iter().filter(|set| asked.contains(&&set.name)) {
+    for set in read::sets(socket, home)?.iter().filter(|set| referenced.contains(&&set.name)) {
         let mut elements = Vec::new();
         read::each_element(socket, home, &set.name, &mut |element| {
             // SAFETY: The element is valid until this closure returns, and any data that we keep is copied.

@@ -247,13 +247,13 @@ fn multiport(
     packet: &Packet,
 ) -> Option<Match> {
     // The first byte selects the source port, the destination port, or either.
-    let asked = (*packet.ports().get(usize::from(byte(0)?))?)?;
+    let packet_port = (*packet.ports().get(usize::from(byte(0)?))?)?;
     let mut found = false;
     let mut first = None;
     for at in 0..usize::from(byte(1)?) {
         let port = number(2 + 2 * at)?;
         let begins_range = byte(32 + at)? != 0;
-        found |= (first.unwrap_or(port)..=port).contains(&asked) && !begins_range;
+        found |= (first.unwrap_or(port)..=port).contains(&packet_port) && !begins_range;
         first = begins_range.then_some(port);
     }
     Some(Match::from(found).inverted(byte(47)? != 0))
@@ -266,8 +266,8 @@ fn conntrack(number: &impl Fn(usize) -> Option<u16>, packet: &Packet) -> Option<
     const ESTABLISHED: u16 = 1 << 1;
     const NEW: u16 = 1 << 3;
     const UNTRACKED: u16 = 1 << 8;
-    let (asked, inverted, states) = (number(146)?, number(148)?, number(150)?);
-    if asked & !ALIAS != STATE {
+    let (match_flags, inverted, states) = (number(146)?, number(148)?, number(150)?);
+    if match_flags & !ALIAS != STATE {
         return None;
     }
     let state = match (packet.tracked, packet.is_reply) {

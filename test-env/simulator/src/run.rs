@@ -1,6 +1,6 @@
 //! A single simulation run, consisting of a fault phase and a recovery phase.
 
-use onemac_core::node::{ASK_PAUSE_MAX, Partition};
+use onemac_core::node::{MAX_REQUEST_INTERVAL, Partition};
 
 use crate::check::{Checks, liveness};
 use crate::clock::{MS, SimTime, nanos};
@@ -32,10 +32,10 @@ pub struct Outcome {
 /// Returns the time after recovery within which clients must receive resets for connections that died with a host.
 ///
 /// This applies from the successor's point of view, even if other hosts have connections in the slice. The successor
-/// waits for `reset_after` and repeats its request after at most [`ASK_PAUSE_MAX`], datagrams are no longer being lost, and its kernel then has to
+/// waits for `reset_after` and repeats its request after at most [`MAX_REQUEST_INTERVAL`], datagrams are no longer being lost, and its kernel then has to
 /// apply the change.
 pub fn reset_bound(config: &Config) -> SimTime {
-    nanos(ASK_PAUSE_MAX + config.timing.heartbeat * 4)
+    nanos(MAX_REQUEST_INTERVAL + config.timing.heartbeat * 4)
         + on_slowest_clock(config.reset_after().saturating_sub(config.timing.expiry()))
 }
 

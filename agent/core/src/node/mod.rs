@@ -3,7 +3,7 @@
 //! It follows these rules, in order of importance (docs/internals/safety.md explains why they are safe):
 //!
 //! 1. A new incarnation sends nothing until its kernel has stopped accepting new flows. It accepts nothing until it has
-//!    heard from its peers or has waited for one expiry period.
+//!    been acknowledged by its peers or has waited for two expiry periods.
 //! 2. A slice is acquired only when every live host uses the same view, has acknowledged that we entered it and cannot
 //!    have declared us down since, and no host that may be alive claims the slice.
 //! 3. A slice is released first in the kernel and then in the report.
@@ -13,8 +13,8 @@
 //! `membership` tracks the peers and `agreement` maintains the view. `handover` moves slices, while `connections` and
 //! `orphans` manage their connections. `lease` limits how long the kernel may keep serving on its own, and `policy`
 //! defines what each side of a partition may do. `joining` decides when a host may start serving, while `yielding`,
-//! `isolation` and `delivery` decide when it must stop. `pauses` covers hosts that are frozen for a while. Each module defines its own part of the state. This file combines
-//! the parts, dispatches inputs and returns actions.
+//! `isolation` and `delivery` decide when it must stop. `pauses` covers hosts that are frozen for a while.
+//! Each module defines its own part of the state. This file combines the parts, dispatches inputs and returns actions.
 
 mod admin;
 mod agreement;
@@ -75,7 +75,7 @@ use self::mutation::Mutation as Broken;
 #[cfg(feature = "mutations")]
 pub use self::mutation::{Mutation, RULES};
 use self::name_conflicts::NameConflicts;
-pub use self::orphans::MAX_REQUEST_INTERVAL as ASK_PAUSE_MAX;
+pub use self::orphans::MAX_REQUEST_INTERVAL;
 use self::orphans::Orphans;
 use self::outbox::Outbox;
 pub use self::policy::Partition;
@@ -278,7 +278,7 @@ impl Node {
         }
         self.last_step = now;
         self.compensate_for_stall(gap);
-        let hears = matches!(input, Input::ReportsReceived(_));
+        let has_new_reports = matches!(input, Input::ReportsReceived(_));
         match input {
             Input::Tick
             | Input::Renewed { .. }
@@ -327,7 +327,7 @@ impl Node {
                 }
             }
         }
-        self.step(now, hears);
+        self.step(now, has_new_reports);
         self.flush_outbox();
     }
 
@@ -441,14 +441,15 @@ impl Node {
     ///
     /// A heartbeat is sent when it is due, or up to a quarter of an interval early when a report arrives from another
     /// host. This aligns the heartbeats of all hosts, so that each host can read them in one batch.
-    fn is_heartbeat_due(&self, now: Time, hears: bool) -> bool {
-        let early = if hears { self.timing.heartbeat / EARLY_HEARTBEAT_DIVISOR } else { Duration::ZERO };
+    fn is_heartbeat_due(&self, now: Time, has_new_reports: bool) -> bool {
+        let early =
+            if has_new_reports { self.timing.heartbeat / EARLY_HEARTBEAT_DIVISOR } else { Duration::ZERO };
         now + early >= self.next_heartbeat
     }
 
     /// Advances the state machine based on the current time and state.
-    fn step(&mut self, now: Time, hears: bool) {
-        let beat = self.is_heartbeat_due(now, hears);
+    fn step(&mut self, now: Time, has_new_reports: bool) {
+        let beat = self.is_heartbeat_due(now, has_new_reports);
         if beat {
             (self.next_heartbeat, self.is_catching_up) = (now + self.timing.heartbeat, false);
         }

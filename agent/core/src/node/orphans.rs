@@ -37,7 +37,7 @@ pub(super) struct Orphans {
     round: u64,
     /// The last request, followed by the time of the next one and the retry interval. The interval grows while the same
     /// lists are missing, because each request makes a host scan all of its connections.
-    asked: BTreeMap<String, Claims>,
+    requested: BTreeMap<String, Claims>,
     ask_at: Option<Time>,
     pause: Duration,
 }
@@ -54,7 +54,7 @@ impl Orphans {
     /// Starts a new request round, which invalidates any lists that are still in flight.
     fn new_round(&mut self, next_seq: u64) {
         self.round = next_seq.max(self.round + 1);
-        self.asked.clear();
+        self.requested.clear();
     }
 
     /// Drops the lists for slices that we release, because their new owner may accept connections that are not in any
@@ -116,15 +116,15 @@ impl Orphans {
     /// Returns whether a request for these lists is due, and schedules the next one if so.
     fn is_request_due(&mut self, now: Time, wanted: BTreeMap<String, Claims>, shortest: Duration) -> bool {
         let is_new = |host, (service, slices): (&String, &SliceSet)| {
-            !slices.difference(slices_for_host(&self.asked, host, service)).is_empty()
+            !slices.difference(slices_for_host(&self.requested, host, service)).is_empty()
         };
         let more = wanted.iter().any(|(host, claims)| claims.iter().any(|claim| is_new(host, claim)));
         if !more && self.ask_at.is_some_and(|at| now < at) {
             return false;
         }
-        let same = wanted == self.asked;
+        let same = wanted == self.requested;
         self.pause = if same { (self.pause * 2).min(MAX_REQUEST_INTERVAL) } else { shortest };
-        self.asked = wanted;
+        self.requested = wanted;
         self.ask_at = Some(now + self.pause);
         true
     }
@@ -278,16 +278,16 @@ impl Node {
         }
         if wanted.is_empty() {
             self.orphans.ask_at = None;
-            self.orphans.asked.clear();
+            self.orphans.requested.clear();
         } else if self.orphans.is_request_due(now, wanted, self.timing.heartbeat * 2) {
             let round = self.list_round();
-            let asked = self.orphans.asked.iter();
-            let asks = asked.map(|(host, slices)| Action::RequestConnections {
+            let requested = self.orphans.requested.iter();
+            let requests = requested.map(|(host, slices)| Action::RequestConnections {
                 host: host.clone(),
                 round,
                 slices: slices.clone(),
             });
-            self.actions.extend(asks);
+            self.actions.extend(requests);
         }
     }
 
@@ -373,7 +373,7 @@ mod tests {
     fn unanswered_list_requests_back_off() {
         let mut orphans = Orphans::default();
         let wanted = BTreeMap::from([("b".into(), claims())]);
-        let mut asks = |from: u64, to: u64| {
+        let mut requests = |from: u64, to: u64| {
             let is_time = |tick: &u64| {
                 orphans.is_request_due(
                     Time::from_millis(100 * tick),
@@ -381,14 +381,17 @@ mod tests {
                     MAX_REQUEST_INTERVAL / 5,
                 )
             };
-            let asks = (from..to).filter(is_time).count();
+            let requests = (from..to).filter(is_time).count();
             // Releasing slices invalidates lists in flight, so the remaining ones are requested again immediately.
             orphans.slices = claims();
             orphans.handle_release(&claims(), 1);
-            asks
+            requests
         };
-        let minute = asks(1, 600);
-        assert!((58..=65).contains(&minute), "{minute} asks in a minute, each for a scan of all connections");
-        assert_eq!(asks(600, 601), 1);
+        let minute = requests(1, 600);
+        assert!(
+            (58..=65).contains(&minute),
+            "{minute} requests in a minute, each for a scan of all connections"
+        );
+        assert_eq!(requests(600, 601), 1);
     }
 }

@@ -450,12 +450,12 @@ impl Exchange {
         }
         let had_body = known.is_some() && known == peer.body.as_ref().map(|body| body.digest);
         let report = peer.take_report(now, self.timing.expiry());
-        let asks = is_news && peer.proven && !peer.missing.is_empty();
+        let has_requests = is_news && peer.proven && !peer.missing.is_empty();
         let mut unicasts = Vec::new();
         if report.is_some() && self.unicasts_left > 0 {
             self.relay_to_all(now, host, !had_body, &mut unicasts);
         }
-        if asks {
+        if has_requests {
             self.send_missing(now, host, &mut unicasts);
         }
         unicasts.truncate(self.unicasts_left);

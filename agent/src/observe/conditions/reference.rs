@@ -37,7 +37,7 @@ Every warning has a stable code. `onemac status` shows it in square brackets, an
 field. `onemac explain CODE` prints the explanation on this page. Scripts should match on the code, because the wording of a
 message can change between releases.
 
-`kind` is an older and coarser classification, which appears in the JSON and as a label of the `onemac_faults` metric. A warning
+`kind` is a coarser classification, which appears in the JSON and as a label of the `onemac_faults` metric. A warning
 that explains why the local host is not serving always has the kind `holds back`.
 ";
 

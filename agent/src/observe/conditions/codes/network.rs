@@ -120,7 +120,7 @@ codes! {
 
     BACKUP_HEARTBEAT_FAILED "backup-heartbeat-failed" ["beacon", "beacon sending"]
         "Layer 2 heartbeats cannot be sent or received"
-        "Heartbeats normally travel both by UDP gossip and directly on the VIP's segment. The second path is not \
+        "Heartbeats can travel both by UDP gossip and directly on the VIP's segment. The second path is not \
          working, so a gossip failure could now cause a split brain."
         "Check the VIP interface with `ip link`: it must be up and have an MTU of at least 1280. The agent keeps \
          retrying.";
