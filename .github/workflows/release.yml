@@ -13,22 +13,29 @@ jobs:
   test:
     name: ${{ matrix.command }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 240
     strategy:
       fail-fast: false
       matrix:
         command:
+          # This includes test-env/upgrade.
+          - test-env/test --heavy
           - test-env/minimum-rust
-          - test-env/upgrade
           - test-env/vm
           - test-env/vm -- test-env/vm.d/ipvs
           - test-env/vm -- test-env/vm.d/lvs
           - test-env/vm -- test-env/vm.d/import
+          - test-env/vm -- test-env/vm.d/changes
+          - test-env/vm -- test-env/vm.d/deaths
+          - test-env/vm -- test-env/vm.d/servers
+          - test-env/vm -- test-env/vm.d/devices
+          - VM_CPUS=1 VM_CLOCK=1 test-env/vm -- test-env/vm.d/failover --quick
           - test-env/vm.d/nics
           - test-env/booted
           - test-env/package
           - test-env/migration
           - test-env/recipes
+          - test-env/fresh
     container:
       image: rust:1-bookworm
       options: --privileged --init
@@ -59,6 +66,12 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: test-env/release
       - run: test-env/artefacts
+      # test-env/kubernetes fetches Kubernetes and etcd with micromamba.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: test-env/kubernetes
       - run: rustup target add aarch64-unknown-linux-gnu
       - run: test-env/release --arm64
       - run: test-env/arm64
