@@ -38,7 +38,7 @@ field. `onemac explain CODE` prints the explanation on this page. Scripts should
 message can change between releases.
 
 `kind` is a coarser classification, which appears in the JSON and as a label of the `onemac_faults` metric. A warning
-that explains why the local host is not serving always has the kind `holds back`.
+that explains why the local host is not serving has the kind `holds back` instead of the one that is listed here.
 ";
 
     fn page() -> String {

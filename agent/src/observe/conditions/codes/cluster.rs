@@ -78,8 +78,8 @@ codes! {
     LEASE_EXPIRED "lease-expired" ["no lease"]
         "The lease has expired"
         "The kernel accepts VIP traffic only while the agent keeps renewing a lease, and the agent renews it only \
-         while the other hosts acknowledge its heartbeats. The lease has run out, so this host's clients get no reply \
-         until another host takes them over."
+         while the hosts that it hears acknowledge its heartbeats. The lease has run out, so this host's clients get no \
+         reply until another host takes them over."
         "Check the gossip network, and look in the agent's log for stalls. The host rejoins automatically.";
 
     NO_AGREEMENT "no-agreement" ["no agreement"]

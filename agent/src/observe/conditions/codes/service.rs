@@ -11,7 +11,7 @@ codes! {
 
     SERVICE_UNSERVED "service-unserved" ["served by no host"]
         "No host is serving a service"
-        "Every host is down, drained, unhealthy or otherwise excluded from the service, so its clients get no reply."
+        "Every host is down, unhealthy or otherwise excluded from the service, so its clients get no reply."
         "`onemac status` shows the reason for each host. Put a host back in service with `onemac resume` or `onemac \
          weight`, or fix the service on one of them.";
 
