@@ -23,8 +23,8 @@ codes! {
     VIP_TRAFFIC_NOT_RECEIVED "vip-traffic-not-received" ["unreached"]
         "VIP traffic may not reach a host"
         "Hosts send each other probes addressed to the cluster MAC, and these do not arrive at a host or are dropped \
-         there. If other hosts do receive them, they take over its clients. If no host does, clients may not reach \
-         the VIP at all."
+         there. If other hosts do receive them, they take over its clients, unless only an input rule of its firewall \
+         drops the probes. If no host does, clients may not reach the VIP at all."
         "Make sure that the switch floods traffic for the cluster MAC to every host's port and has not learned that \
          address on one port, which happens if another guest's firewall rejects the flooded packets. If the network \
          cannot flood, use `link: relay`. Also check storm control, VLANs, reverse path filtering, and that the \
