@@ -164,6 +164,11 @@ impl Kernel {
         self.queue.iter().any(|(_, work)| matches!(work, KernelRequest::Apply(..)))
     }
 
+    /// Returns whether a request that sets the lease is still queued.
+    pub fn has_pending_renewal(&self) -> bool {
+        self.queue.iter().any(|(_, request)| request.lease().flatten().is_some())
+    }
+
     /// Returns the installed slice states, followed by those that are still queued.
     pub fn current_and_queued(&self, config: &Config) -> impl Iterator<Item = Cow<'_, InstalledSlices>> {
         let queued = self.queue.iter().filter_map(|(_, request)| match request {

@@ -28,11 +28,14 @@ impl World {
     /// woken up with a stopped clock are ignored, as in the check for resets.
     fn reset_connections(&self, host: usize) -> Mask {
         let kernel = &self.hosts[host].kernel;
+        let has_lease = |it: &super::Host| {
+            it.kernel.is_lease_valid(it.clock.read(self.now)) || it.kernel.has_pending_renewal()
+        };
         let others = self
             .hosts
             .iter()
             .enumerate()
-            .filter(|(i, other)| *i != host && other.kernel.is_lease_valid(other.clock.read(self.now)))
+            .filter(|(i, other)| *i != host && has_lease(other))
             .filter(|(_, other)| self.now > other.outdated_lease_until);
         let states = others.flat_map(|(_, other)| other.kernel.current_and_queued(&self.config));
         states.fold(Mask::default(), |reset, states| reset.or(&states.resets_of(&kernel.alive, host, kernel)))

@@ -309,7 +309,7 @@ impl World {
         if self.remove_agent(host).is_some() {
             let h = &mut self.hosts[host];
             h.kernel.queue.truncate(usize::from(self.rng.chance(500)));
-            (h.kernel_continues, h.paused_until, h.kernel.is_frozen) = (true, 0, false);
+            (h.kernel_continues, h.paused_until) = (true, 0);
         }
     }
 
@@ -341,6 +341,7 @@ impl World {
     fn remove_agent(&mut self, host: usize) -> Option<Agent> {
         let h = &mut self.hosts[host];
         let agent = h.node.take()?;
+        h.kernel.is_frozen = false;
         h.greatest_incarnation = h.greatest_incarnation.max(agent.incarnation());
         h.history = agent.configs.saved_state().history.unwrap_or_default();
         let in_force = Some(agent.configs.active_with_digests().clone());
