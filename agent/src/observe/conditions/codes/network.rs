@@ -36,7 +36,7 @@ codes! {
          drops them, either because they keep the client's source address, or because a stateful firewall does not \
          see the replies. The clients of the other hosts get no reply."
         "Change the platform's setting that the warning names, or run active/standby with `mode: single`, which \
-         relays nothing. A firewall outside the hosts must admit the test addresses 192.0.0.8 and 100::8 like any \
+         relays only in a handover. A firewall outside the hosts must admit the test addresses 192.0.0.8 and 100::8 like any \
          client.";
 
     TRAFFIC_NOT_MOVED "traffic-not-moved" ["traffic not moved"]
