@@ -372,3 +372,19 @@ fn late_reports_from_before_a_notice_cause_no_duplicate_ownership() {
     ];
     assert_eq!(violations(60, None, &plan, &Config::from_seed(323_071_841, None, None)), []);
 }
+
+/// ns0 restarts with a config that lists only itself, and has staged one that lists the hosts whose agents have just crashed.
+#[test]
+fn joining_host_waits_for_the_hosts_of_its_staged_config() {
+    let plan = [
+        at(12_192, Fault::Apply { host: 2, config: 5 }),
+        at(13_319, Fault::Apply { host: 2, config: 0 }),
+        at(14_922, Fault::Leave { host: 0 }),
+        at(16_928, Fault::Kill { host: 1 }),
+        at(16_929, Fault::Kill { host: 2 }),
+        at(16_962, Fault::Kill { host: 3 }),
+        at(17_170, Fault::Start { host: 0, incarnation: Incarnation::Same }),
+    ];
+    let config = Config::from_seed(5_097_923, None, None);
+    assert_eq!(run(&config, &plan, false).violation, None);
+}
