@@ -35,8 +35,7 @@ impl RelayChecker {
         for (vip, address) in VIPS.iter().enumerate() {
             for host in world.answering_hosts(vip) {
                 let (h, text) = (&world.hosts[host], format!("ns{host} answers for {address}"));
-                let is_requested =
-                    h.kernel.queue.iter().any(|(_, request)| request.lease().flatten().is_some());
+                let is_requested = h.kernel.has_pending_renewal();
                 if !h.kernel.is_lease_valid(h.clock.read(world.now)) && !is_requested {
                     return fail(Severity::Safety, "no answer without a lease", text);
                 }
