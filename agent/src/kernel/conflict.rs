@@ -45,8 +45,8 @@ pub struct Holders {
 
 /// Probes the VIPs. Returns an error if the probes cannot be sent.
 pub async fn holders(wanted: &DesiredState) -> Result<Holders> {
-    let vips = wanted.clone();
-    let found = tokio::task::spawn_blocking(move || probe_vips(&vips)).await;
+    let desired = wanted.clone();
+    let found = tokio::task::spawn_blocking(move || probe_vips(&desired)).await;
     let (device, advice) = (&wanted.interface, "this needs root, or CAP_NET_ADMIN and CAP_NET_RAW");
     let cannot = |e| failed!("cannot check for duplicate VIPs on {device}: {e}; {advice}");
     found.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(cannot)
