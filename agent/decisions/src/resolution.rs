@@ -97,8 +97,6 @@ pub struct ResolutionMonitor {
     next_urgent_proof: Time,
     /// When the last ARP request was sent.
     last_request: Time,
-    /// The last VIP for which another machine has advertised the expected MAC address.
-    held_vip: Option<IpAddr>,
     proofs: Proofs,
     vip_probes: BTreeMap<IpAddr, VipProbe>,
     /// The last machine outside the cluster that answered for a VIP, and when it did so.
@@ -167,8 +165,7 @@ impl ResolutionMonitor {
         // A machine that advertises a different MAC address takes some of the clients, and is reported. One that
         // advertises the cluster MAC would cause duplicate replies to all clients.
         if is_expected {
-            self.holder.record_reply(local.now, machine);
-            self.held_vip = Some(reply.vip);
+            self.holder.record_reply(local.now, reply.vip, machine);
         }
         if !is_expected || peer.is_none() && are_all_known() {
             self.foreign_host =
@@ -224,13 +221,14 @@ impl ResolutionMonitor {
         let mut vips: Vec<IpAddr> = config.vips.iter().take(ADDRESSES_MAX).copied().collect();
         let last_request =
             |vip: &IpAddr| self.vip_probes.get(vip).and_then(|probe| probe.tracker.last_request());
-        if local.agent.is_isolated()
-            || is_urgent && vips.iter().any(|vip| vip.is_ipv4() && last_request(vip).is_none())
-        {
+        // The holder's silence counts only once it has been asked for a VIP that it may hold.
+        let held = self.holder.held_vip().filter(|_| is_urgent);
+        let is_unasked = |vip: &IpAddr| vip.is_ipv4() && last_request(vip).is_none();
+        if local.agent.is_isolated() || is_urgent && held.is_none() && vips.iter().any(is_unasked) {
             self.holder.resume(now);
         }
         // The VIPs take turns, except that a joining host keeps asking for one that another machine holds.
-        vips.sort_by_key(|vip| (!is_urgent || Some(*vip) != self.held_vip, last_request(vip)));
+        vips.sort_by_key(|vip| (Some(*vip) != held, last_request(vip)));
         let has_fault = self.foreign_host.is_some()
             || self.vip_probes.values().any(|probe| !probe.tracker.is_loss_free());
         let arp_interval = match (is_urgent, has_fault) {

@@ -158,11 +158,9 @@ fn replaces_old_cluster() -> Result<()> {
     beside.wait_served("the new cluster, once the old one has gone", new)
 }
 
-/// A host that serves alone sends no unsolicited replies, so none are queued in the stalled agent's socket.
-#[test]
-#[ignore = "needs root"]
-fn stalled_agent_keeps_waiting_while_vip_is_in_use() -> Result<()> {
-    let lab = Lab::build(&Plan::hosts(2).lease("3s"))?;
+/// Starts two single-host clusters with the same VIPs. h1 serves, and h2 waits for it.
+fn start_waiting_host(plan: &Plan) -> Result<Lab> {
+    let lab = Lab::build(plan)?;
     let (old, new) = (lab.host(1), lab.host(2));
     for (host, cluster) in [(old, "cluster: old"), (new, "cluster: new")] {
         let mut alone = lab.config().clone();
@@ -176,6 +174,26 @@ fn stalled_agent_keeps_waiting_while_vip_is_in_use() -> Result<()> {
     lab.wait_until("the new one waits", PATIENCE, || {
         Ok(has_warning(&new.status()?, "is already answering for the VIP"))
     })?;
+    Ok(lab)
+}
+
+/// The waiting host asks only for the VIP that is answered, so it must not wait for a result for the other one.
+#[test]
+#[ignore = "needs root"]
+fn host_with_two_ipv4_vips_serves_once_they_are_free() -> Result<()> {
+    let mut plan = Plan::hosts(2);
+    plan.config.vips = vec![addr::VIP4.into(), OTHER_VIP.into()];
+    let lab = start_waiting_host(&plan)?;
+    ensure!(lab.host(1).stop_agent()?.success());
+    lab.wait_until("the new one serves", PATIENCE, || Ok(owned_slices(&lab.host(2).status()?)? > 0)).map(drop)
+}
+
+/// A host that serves alone sends no unsolicited replies, so none are queued in the stalled agent's socket.
+#[test]
+#[ignore = "needs root"]
+fn stalled_agent_keeps_waiting_while_vip_is_in_use() -> Result<()> {
+    let lab = start_waiting_host(&Plan::hosts(2).lease("3s"))?;
+    let new = lab.host(2);
     for _ in 0..3 {
         new.signal_agent(Signal::SIGSTOP)?;
         sleep(EVERY * 12);

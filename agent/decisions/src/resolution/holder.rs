@@ -1,5 +1,6 @@
 //! Decides whether a joining host must wait because another machine already answers for a VIP with the cluster MAC.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_core::node::Input;
@@ -13,18 +14,25 @@ const TIMEOUT: Duration = Duration::from_millis(1000);
 pub struct VipHolder {
     /// When the last reply arrived, and its sender's MAC address.
     last_reply: Option<(Time, [u8; 6])>,
+    /// The VIP that the last reply was for.
+    vip: Option<IpAddr>,
     reported: Option<[u8; 6]>,
 }
 
 impl VipHolder {
     /// Creates the state for a holder that the core already knows about.
     pub fn known(now: Time, mac: [u8; 6]) -> Self {
-        VipHolder { last_reply: Some((now, mac)), reported: Some(mac) }
+        VipHolder { last_reply: Some((now, mac)), vip: None, reported: Some(mac) }
     }
 
     /// Records a reply.
-    pub fn record_reply(&mut self, now: Time, mac: [u8; 6]) {
-        self.last_reply = Some((now, mac));
+    pub fn record_reply(&mut self, now: Time, vip: IpAddr, mac: [u8; 6]) {
+        (self.last_reply, self.vip) = (Some((now, mac)), Some(vip));
+    }
+
+    /// Returns a VIP that the holder answers for, if there is a holder and that is known.
+    pub(super) fn held_vip(&self) -> Option<IpAddr> {
+        self.reported.and(self.vip)
     }
 
     /// Restarts the timeout after a stall. No requests were sent in the meantime, so the gap is no evidence that the
@@ -52,6 +60,7 @@ mod tests {
     use super::*;
 
     const MAC: [u8; 6] = [2; 6];
+    const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 53));
 
     fn at(ms: u64) -> Time {
         Time::from_millis(ms)
@@ -60,11 +69,13 @@ mod tests {
     #[test]
     fn holder_is_reported_once_and_expires() {
         let mut holder = VipHolder::default();
-        holder.record_reply(at(0), MAC);
+        holder.record_reply(at(0), VIP, MAC);
         assert_eq!(holder.poll(at(0), true), Some(Input::VipProbeReply { by: Some(MAC) }));
-        holder.record_reply(at(300), [4; 6]);
+        holder.record_reply(at(300), VIP, [4; 6]);
         assert_eq!(holder.poll(at(1299), true), None);
+        assert_eq!(holder.held_vip(), Some(VIP));
         assert_eq!(holder.poll(at(1300), true), Some(Input::VipProbeReply { by: None }));
+        assert_eq!(holder.held_vip(), None);
     }
 
     #[test]

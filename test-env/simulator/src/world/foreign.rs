@@ -80,7 +80,7 @@ impl World {
             return h.vip_holder.resume(now);
         }
         if is_answered {
-            h.vip_holder.record_reply(now, [8; 6]);
+            h.vip_holder.record_reply(now, super::relay::VIPS[0], [8; 6]);
         }
         if let Some(input) = h.vip_holder.poll(now, joins) {
             self.feed(host, input);
