@@ -9,12 +9,13 @@ use std::{
 };
 
 use super::{
-    ICMP_ERRORS, MOVING, Plan, Service, chain, director_source_mac, drop,
+    ICMP_ERRORS, MOVING, Plan, Service, accept, chain, director_source_mac, drop,
     forward::{
         Forward, Forwarding, IpVersion, RealServer, SERVERS, ServerLocation, ServerTraffic, TCP,
         inherited_map, no_server,
     },
-    goto,
+    goto, hooked,
+    lookup::INGRESS_PRIORITY,
     ports::verdicts,
     rule,
     sets::fixed,
@@ -186,10 +187,38 @@ impl Plan<'_> {
         sets
     }
 
-    /// Returns the rules that run before local delivery to divert directly routed services, or `None` if there are no
-    /// such services.
-    pub(super) fn direct_dispatch_rules(&self) -> Option<Vec<Rule>> {
-        self.forwards(Forwarding::Direct).next()?;
+    /// Returns the destination address that tags accepted frames for [`Self::dispatch_chain`]. Every path from there
+    /// overwrites it. It depends on the cluster MAC, because another agent may use the same interface.
+    fn dispatch_tag(&self) -> MacAddr {
+        let [_, _, c, d, e, f] = self.wanted.cluster_mac.0;
+        MacAddr([0x0e, 0xbf, c, d, e, f])
+    }
+
+    /// Returns the rule that passes an accepted frame on to [`Self::dispatch_chain`].
+    pub(super) fn pass_to_dispatch(&self) -> Rule {
+        let tag = Statement::SetMac(Field::EtherDaddr, self.dispatch_tag());
+        rule("Tag the frame for the next base chain.", "continue in chain dispatch", vec![tag, accept()])
+    }
+
+    /// Builds the chain that sends accepted frames to a directly routed service or delivers them locally.
+    ///
+    /// It is a base chain so that no slice leads to the slot maps. Linux 6.1 validates everything that a map element can
+    /// reach once for each element, so taking over the slices would outlast the lease.
+    pub(super) fn dispatch_chain(&self) -> Chain {
+        let is_untagged =
+            Statement::Compare(Expr::Field(Field::EtherDaddr), Op::Ne, Value::Mac(self.dispatch_tag()));
+        let untagged =
+            rule("Only frames that a slice has accepted continue.", "", vec![is_untagged, accept()]);
+        hooked(
+            "dispatch",
+            Hook { place: HookPoint::Ingress(self.wanted.interface.clone()), priority: INGRESS_PRIORITY + 1 },
+            "accepted frames: to a real server, or to this host",
+            "Runs directly after the ingress chain.",
+            [vec![untagged], self.dispatch_rules()].concat(),
+        )
+    }
+
+    fn dispatch_rules(&self) -> Vec<Rule> {
         // In router mode, packets that clients send to other addresses do not belong to any service.
         let to_vip = |of: &IpVersion| self.wanted.router.then(|| of.match_vip());
         let first = |of: &IpVersion| {
@@ -222,7 +251,7 @@ impl Plan<'_> {
             ));
         }
         rules.push(rule("Everything else.", "", vec![goto(LOCAL)]));
-        Some(rules)
+        rules
     }
 
     /// Builds the chains for direct routing, and the chain for local delivery from the rules in `as_own`.

@@ -127,15 +127,15 @@ impl Plan<'_> {
         rules.push(rule("ARP goes to the macvlan interface.", "", vec![to_shared, accept()]));
         let (comment, why) = ("accepted: in by the service device", "Accepted packets.");
         let guard = Vec::from_iter(self.drop_own_packets());
-        match self.direct_dispatch_rules() {
-            None => vec![chain(DELIVERED, comment, why, [guard, rules].concat())],
-            Some(first) => {
-                let comment = "accepted: to real servers, or in by the service device";
-                let mut chains = vec![chain(DELIVERED, comment, why, [guard, first].concat())];
-                chains.extend(self.direct_chains(rules));
-                chains
-            }
+        if self.forwards(Forwarding::Direct).next().is_none() {
+            return vec![chain(DELIVERED, comment, why, [guard, rules].concat())];
         }
+        let comment = "accepted: to real servers, or in by the service device";
+        let mut chains =
+            vec![chain(DELIVERED, comment, why, [guard, vec![self.pass_to_dispatch()]].concat())];
+        chains.push(self.dispatch_chain());
+        chains.extend(self.direct_chains(rules));
+        chains
     }
 
     fn shared(&self, service: &Service) -> Chain {

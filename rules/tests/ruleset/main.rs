@@ -20,6 +20,7 @@ mod probes;
 mod saved;
 mod services;
 mod slice_states;
+mod structure;
 mod successor;
 mod text;
 mod verification;
