@@ -15,6 +15,8 @@ const WINDOW: Duration = Duration::from_millis(1020);
 pub const ROUTER_PROBES: usize = 4;
 /// Frames per second for everything else, except one that is left for the kernel's reply to the cluster's own test request.
 pub const BACKGROUND: usize = 5;
+/// A series with one frame for each VIP leaves room for the proofs, which the peers would miss after a few seconds.
+pub const SERIES: usize = BACKGROUND - 1;
 /// Repeated announcements wait until fewer frames than this have been sent, which leaves room for the replies to a joining host.
 pub const REPEATS: usize = 3;
 

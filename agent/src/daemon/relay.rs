@@ -158,7 +158,8 @@ impl Relay {
         }
         // Failover waits for the first announcement of a VIP, so only the repeats count towards the ARP budget.
         self.to_announce.retain(|vip| {
-            let may_send = self.announced.insert(*vip) || vip.is_ipv6() || arp_budget::try_spend();
+            let may_send =
+                self.announced.insert(*vip) || vip.is_ipv6() || arp_budget::try_spend(arp_budget::BACKGROUND);
             if may_send {
                 responder.announce(*vip);
             }

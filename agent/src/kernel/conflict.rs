@@ -13,10 +13,10 @@ use nix::libc;
 use nix::net::if_::if_nametoindex;
 use onemac_rules::{DesiredState, MacAddr};
 
-use super::arp_budget;
 use super::discovery::{address_probe, announcement, parse_reply, with_router_flag};
 use super::packet::PacketSocket;
 use super::packet_filter::{ADVERTISEMENT, arp_or_icmpv6};
+use super::{addresses, arp_budget};
 use crate::util::error::{Failure, Result};
 
 /// Number of probes per address, and how long to wait for replies to each. A reply takes a fraction of a millisecond on
@@ -30,8 +30,11 @@ const LENGTH: usize = 2048;
 
 /// Fails if a machine outside the cluster responds for one of the VIPs. Otherwise returns the hardware address of a
 /// machine that responds with the cluster MAC, if there is one.
+///
+/// This is the check at startup. If a host of the cluster answers for the first IPv4 VIP, the others are skipped: that host
+/// has checked them, and would have to reply to every probe.
 pub async fn ensure_no_address_conflict(wanted: &DesiredState) -> Result<Option<MacAddr>> {
-    holders(wanted).await?.ensure_no_conflict(wanted)
+    probe(wanted, true).await?.ensure_no_conflict(wanted)
 }
 
 /// The machines that respond to probes for the VIPs.
@@ -43,10 +46,14 @@ pub struct Holders {
     with_cluster_mac: Option<MacAddr>,
 }
 
-/// Probes the VIPs. Returns an error if the probes cannot be sent.
+/// Probes every VIP. Returns an error if the probes cannot be sent.
 pub async fn holders(wanted: &DesiredState) -> Result<Holders> {
+    probe(wanted, false).await
+}
+
+async fn probe(wanted: &DesiredState, is_startup: bool) -> Result<Holders> {
     let desired = wanted.clone();
-    let found = tokio::task::spawn_blocking(move || probe_vips(&desired)).await;
+    let found = tokio::task::spawn_blocking(move || probe_vips(&desired, is_startup)).await;
     let (device, advice) = (&wanted.interface, "this needs root, or CAP_NET_ADMIN and CAP_NET_RAW");
     let cannot = |e| failed!("cannot check for duplicate VIPs on {device}: {e}; {advice}");
     found.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(cannot)
@@ -81,9 +88,11 @@ pub async fn announce(wanted: DesiredState, is_repeat: bool) -> Result<()> {
         let frame = |vip: &IpAddr| {
             with_router_flag(announcement(wanted.interface_mac, *vip, wanted.cluster_mac)?, wanted.router)
         };
-        wanted.vips.iter().try_for_each(|vip| {
+        // Many VIPs take many seconds, during which a reload or the teardown may remove them.
+        let is_assigned = |vip: &&IpAddr| addresses::list(None).any(|address| address == **vip);
+        wanted.vips.iter().filter(is_assigned).try_for_each(|vip| {
             if vip.is_ipv4() {
-                arp_budget::wait(if is_repeat { arp_budget::REPEATS } else { arp_budget::BACKGROUND });
+                arp_budget::wait(if is_repeat { arp_budget::REPEATS } else { arp_budget::SERIES });
             }
             frame(vip).map_or(Ok(()), |frame| socket.send(&frame))
         })
@@ -94,7 +103,8 @@ pub async fn announce(wanted: DesiredState, is_repeat: bool) -> Result<()> {
 }
 
 /// Sends the probes and blocks while collecting the replies.
-fn probe_vips(wanted: &DesiredState) -> io::Result<Holders> {
+fn probe_vips(wanted: &DesiredState, is_startup: bool) -> io::Result<Holders> {
+    let limit = if is_startup { arp_budget::BACKGROUND } else { arp_budget::SERIES };
     let socket = open(if_nametoindex(wanted.interface.as_str())?)?;
     let mut found = Holders::default();
     let (mut is_cluster_running, first_arp) = (false, wanted.vips.iter().find(|vip| vip.is_ipv4()));
@@ -102,14 +112,13 @@ fn probe_vips(wanted: &DesiredState) -> io::Result<Holders> {
         for vip in &wanted.vips {
             match vip {
                 IpAddr::V6(_) => {}
-                // A running host would have to reply to every probe, and is watching all VIPs for conflicts itself.
                 _ if is_cluster_running => continue,
-                _ if round == 0 => arp_budget::wait(arp_budget::BACKGROUND),
-                _ if arp_budget::try_spend() => {}
+                _ if round == 0 => arp_budget::wait(limit),
+                _ if arp_budget::try_spend(limit) => {}
                 _ => continue,
             }
             socket.send(&address_probe(wanted.interface_mac, *vip).unwrap_or_default())?;
-            if round == 0 && first_arp == Some(vip) {
+            if is_startup && round == 0 && first_arp == Some(vip) {
                 listen(&socket, wanted, FIRST_WAIT, &mut found)?;
                 is_cluster_running = found.with_cluster_mac.is_some();
             }

@@ -83,6 +83,8 @@ pub struct Kernel {
     pub warnings: Warnings,
     /// MAC address of the machine that responded for a VIP with the cluster MAC when this agent started.
     pub held_by: Option<[u8; 6]>,
+    /// The VIPs that have passed duplicate address detection. A reload may add others.
+    checked_vips: Mutex<Vec<IpAddr>>,
 }
 
 /// Returns a description of the conflict if another local interface or a machine outside the cluster has a VIP.
@@ -204,13 +206,14 @@ impl Kernel {
         };
         let outside = watch::Sender::new(outside);
         let inside = wanted.internal_interfaces.clone();
+        let checked_vips = Mutex::new(wanted.vips.clone());
         let path = tokio::sync::Mutex::new(PacketPath::new(wanted, named, service));
         let sysctls = Mutex::new(sysctls);
         let (reverse_path, return_path) = (ReversePath::default(), ReturnPath::default());
         #[rustfmt::skip]
         let kernel = Kernel {
             links, netfilter, sysctls, gate, xdp, path, outside, reverse_path, return_path, warnings, held_by,
-            lacks_ipv6: AtomicBool::new(false),
+            checked_vips, lacks_ipv6: AtomicBool::new(false),
         };
         let made = kernel.ensure(&mut *kernel.path.lock().await).await;
         if let Err(error) = kernel.links.remove_legacy_routing(follows_old_release).await {
@@ -311,7 +314,7 @@ impl Kernel {
             None => None,
         };
         // In relay mode, each VIP is announced by the host that receives it.
-        if !wanted.is_relay_mode() && !is_vip_taken {
+        if !wanted.is_relay_mode() && !is_vip_taken && self.are_added_vips_free(&wanted).await? {
             conflict::announce(wanted, is_repeat).await?;
         }
         if let Some(gateway) = gateway
@@ -320,6 +323,17 @@ impl Kernel {
             conflict::announce(gateway, is_repeat).await?;
         }
         Ok(())
+    }
+
+    /// Probes the VIPs that a reload has added, and returns whether no machine outside the cluster has one of them.
+    async fn are_added_vips_free(&self, wanted: &DesiredState) -> Result<bool> {
+        let mut added = wanted.clone();
+        added.vips.retain(|vip| !self.checked_vips.lock().contains(vip));
+        let are_free = added.vips.is_empty() || conflict::describe_conflict(&added).await?.is_none();
+        if are_free {
+            self.checked_vips.lock().clone_from(&wanted.vips);
+        }
+        Ok(are_free)
     }
 
     /// Removes everything, deleting the interface before the rules. Returns any errors.

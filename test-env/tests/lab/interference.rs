@@ -11,7 +11,8 @@ use nix::sys::signal::Signal;
 use onemac_test_env::dns::Prober;
 use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::{
-    AgentOptions, Direction, Host, Lab, Plan, TrafficClass, addr, ensure_on_time, has_warning, owned_slices,
+    AgentOptions, Capture, Direction, Host, Lab, Plan, TrafficClass, addr, ensure_on_time, frames,
+    has_warning, owned_slices,
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -233,6 +234,34 @@ fn all_hosts_report_vip_conflict() -> Result<()> {
         lab.neighbour().ip(&format!("addr del {vip} dev eth0"))?;
         wait_no_warning(&lab, addr::NEIGHBOUR_MAC)?;
     }
+    Ok(())
+}
+
+/// Running agents watch only the first eight VIPs, so this depends on the probes of `doctor` and of the reload.
+#[test]
+#[ignore = "needs root"]
+fn added_vip_that_is_in_use_is_reported_and_not_announced() -> Result<()> {
+    let mut plan = Plan::hosts(2).lease("3s");
+    plan.config.vips = (53..61).map(|last| Ipv4Addr::new(192, 0, 2, last).into()).collect();
+    let lab = Lab::start(&plan)?;
+    lab.neighbour().ip(&format!("addr add {OTHER_VIP}/32 dev eth0"))?;
+    let capture = Capture::start(lab.neighbour(), "eth0")?;
+    let (mut config, file) = (lab.config().clone(), lab.dir().join("new.yaml"));
+    config.vips.push(OTHER_VIP.into());
+    fs::write(&file, config.to_string())?;
+    let applied = lab.host(1).onemac(&["apply", &file.display().to_string()])?;
+    ensure!(applied.code == 0, "{applied:?}");
+    let count_arp = |sender: Ipv4Addr| {
+        capture.count(|frame| {
+            let arp = frames::arp(&frame.data).filter(|_| !frame.outgoing);
+            arp.is_some_and(|arp| (arp.sender, arp.target) == (sender, OTHER_VIP))
+        })
+    };
+    let has_probed = || Ok(count_arp(Ipv4Addr::UNSPECIFIED) + count_arp(OTHER_VIP) > 0);
+    lab.wait_until("an ARP frame for the new VIP", PATIENCE, has_probed)?;
+    let doctor = lab.host(1).onemac(&["doctor"])?;
+    ensure!(doctor.stdout.contains(&format!("VIP {OTHER_VIP} is already used by")), "{doctor:?}");
+    ensure!(count_arp(OTHER_VIP) == 0, "the cluster has announced another machine's address");
     Ok(())
 }
 
