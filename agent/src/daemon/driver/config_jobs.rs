@@ -49,7 +49,8 @@ enum Job {
 /// The state before the last `onemac apply`. The backup file cannot serve for a rollback: it dates from an earlier change
 /// if the config file already had the new contents, and it may hold edits that were never loaded.
 struct Undo {
-    requester: Requester,
+    /// The command and its retries, which were queued while the disk was slow.
+    requesters: Vec<Requester>,
     text: String,
     file: Previous,
     config: ClusterConfig,
@@ -79,6 +80,15 @@ impl ConfigJobs {
     /// Waits for the disk I/O in progress. Returns `None` at once if there is none.
     pub(super) async fn next(&mut self) -> Option<std::result::Result<DiskResult, JoinError>> {
         self.running.join_next().await
+    }
+
+    /// Returns who has queued a job that stores `text`.
+    fn requesters_of(&self, text: &str) -> Vec<Requester> {
+        let requester = |job: &Job| match job {
+            Job::Edit(requester, Edit::Replace(it)) if it == text => Some(requester.clone()),
+            _ => None,
+        };
+        self.queue.iter().filter_map(requester).collect()
     }
 
     fn spawn(&mut self, work: impl FnOnce() -> DiskResult + Send + 'static) {
@@ -127,10 +137,10 @@ impl Driver {
                 result
             }
             (DiskResult::Replaced(files, previous), Some(Job::Edit(requester, Edit::Replace(text)))) => {
-                let (requester, text) = (requester.clone(), text.clone());
+                let (requesters, text) = (self.requests.config.requesters_of(text), text.clone());
                 let config = self.agent.configs.loaded().clone();
-                let undo = Undo { requester, text, file: previous, config };
-                let is_repeated = self.is_repeated(&undo, &files.config);
+                let undo = Undo { requesters, text, file: previous, config };
+                let is_repeated = self.is_repeated(requester, &undo, &files.config);
                 match self.load_files(files, true) {
                     Ok(message) if is_repeated => Ok(message),
                     Ok(message) => {
@@ -198,10 +208,10 @@ impl Driver {
 
     /// Returns whether a command repeats the last one, whose rollback must remain possible. Applying the active
     /// configuration once more is a new change, and its rollback has nothing to undo.
-    fn is_repeated(&self, new: &Undo, config: &ClusterConfig) -> bool {
+    fn is_repeated(&self, requester: &Requester, new: &Undo, config: &ClusterConfig) -> bool {
         self.requests.config.undo.as_ref().is_some_and(|last| {
             (&last.text, &new.file, &new.config) == (&new.text, &Previous::Same, config)
-                && (last.requester == new.requester || config != self.agent.configs.active())
+                && (last.requesters.contains(requester) || config != self.agent.configs.active())
         })
     }
 

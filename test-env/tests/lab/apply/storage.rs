@@ -132,6 +132,37 @@ fn stalled_disk_keeps_the_lease_and_leaves_the_outcome_unknown() -> Result<()> {
     Ok(())
 }
 
+/// The command's retries queue up behind the first write, and must not replace the state that the rollback restores.
+#[test]
+#[ignore = "needs root"]
+fn apply_is_rolled_back_after_the_local_disk_stalls() -> Result<()> {
+    let lab = build()?;
+    let (host, disk) = (lab.host(1), Disk::for_host(lab.host(1))?);
+    start(&lab)?;
+    let old = read(host.config_path())?;
+    disk.run("fsfreeze --freeze $0")?;
+    // All attempts together take longer than `Host::onemac` allows.
+    let file = lab.dir().join("new.yaml");
+    fs::write(&file, with_weight(&lab, 3))?;
+    let mut command = host.netns().command("timeout");
+    let applied = command
+        .arg("90")
+        .arg(binary()?)
+        .arg("apply")
+        .arg(file)
+        .arg("--run-dir")
+        .arg(host.run_dir())
+        .output()?;
+    ensure!(applied.status.code() == Some(1), "{applied:?}");
+    disk.run("fsfreeze --unfreeze $0")?;
+    lab.wait_until("a reload", Duration::from_secs(30), || Ok(host.onemac(&["reload"])?.code == 0))?;
+    ensure!(read(disk.0.join("cluster.yaml.former"))? == old, "the write has not happened");
+    for host in lab.hosts() {
+        ensure!(read(host.config_path())? == old, "{} has the new file: {applied:?}", host.name());
+    }
+    Ok(())
+}
+
 #[test]
 #[ignore = "needs root"]
 fn apply_keeps_permissions_and_drafts() -> Result<()> {
