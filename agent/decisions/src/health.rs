@@ -270,7 +270,7 @@ impl HealthTracker {
 }
 
 /// Carries the state of a service's checks over to a new configuration. An unchanged check keeps its state wherever it is
-/// in the list, and the changed ones inherit the remaining states in order.
+/// in the list, and so does an edited one that tests the same thing. The others inherit the remaining states in order.
 fn reconfigure(
     mut known: Vec<CheckState>,
     checks: &[Check],
@@ -281,13 +281,20 @@ fn reconfigure(
         known.iter().position(|state| matches(&state.check)).map(|index| known.remove(index))
     };
     let unchanged: Vec<Option<CheckState>> = checks.iter().map(|check| take(&|old| old == check)).collect();
+    let is_edit = |old: &Check, new: &Check| {
+        old.active_only == new.active_only
+            && (old.role && new.role || (&old.kind, old.port) == (&new.kind, new.port))
+    };
+    let edited =
+        |(check, state): (&Check, Option<CheckState>)| state.or_else(|| take(&|old| is_edit(old, check)));
+    let matched: Vec<Option<CheckState>> = checks.iter().zip(unchanged).map(edited).collect();
     let state = |(check, state): (&Check, Option<CheckState>)| match state
         .or_else(|| take(&|old| old.active_only == check.active_only))
     {
         Some(state) => state.reconfigure(check, now),
         None => CheckState::new(check, new_is_healthy, now),
     };
-    checks.iter().zip(unchanged).map(state).collect()
+    checks.iter().zip(matched).map(state).collect()
 }
 
 /// Returns why these checks keep their service unhealthy. A fault takes precedence over the reasons of a healthy cluster.

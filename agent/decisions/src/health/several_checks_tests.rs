@@ -49,6 +49,16 @@ fn reload_that_removes_the_failing_check_makes_the_service_healthy() {
 }
 
 #[test]
+fn edited_check_does_not_inherit_the_state_of_a_removed_one() {
+    let mut healths = tracker(TWO);
+    record(&mut healths, 1, 0, true);
+    record(&mut healths, 1, 1, false);
+    let edited = config("{ name: db, ports: [1], check: { type: smtp, fall: 3 } }");
+    assert!(!healths.sync_checks(at(2), &edited, Some(&BTreeSet::new())).contains(&healthy()));
+    assert!(healths.unhealthy_reason("db").is_some());
+}
+
+#[test]
 fn fault_takes_precedence_over_a_failed_role_check() {
     let mut healths = tracker(
         "{ name: db, ports: [1], mode: single, check: [{ type: tcp, fall: 1, role: true }, { type: smtp, fall: 1 }] }",
