@@ -73,8 +73,8 @@ impl Settings {
              secret_file: {secret_file}\n\n\
              # The virtual IPs. The agent configures them, so do not assign them to an interface yourself.\n\
              vips: [{}]\n\n{link}\
-             # A machine finds its entry by its hostname, or else by its address. `gossip` is where the other hosts reach\n\
-             # its agent (UDP), and `interface` is where client traffic arrives.\n\
+             # A machine finds its entry by its hostname, or else by its address. `gossip` is where the other hosts send\n\
+             # their heartbeats (UDP), and `interface` is where client traffic arrives.\n\
              hosts:\n",
             scalar(&self.cluster),
             vips.join(", ")
@@ -86,6 +86,7 @@ impl Settings {
         }
         text += "\n# A host gets a service's clients only while its check passes. Other ports are shared without a check.\n";
         let (prefix, services) = match &self.services[..] {
+            [] if self.link.is_none() => ("# ", &[Preset::Http][..]),
             [] => ("# ", &[Preset::Web][..]),
             services => ("", services),
         };

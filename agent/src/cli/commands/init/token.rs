@@ -82,11 +82,7 @@ mod tests {
         bytes.extend([7; 32]);
         bytes.extend(checksum(&bytes));
         let (settings, _) = decode(&format!("onemac1_{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))).unwrap();
-        let text = settings.to_yaml("secret.key");
-        assert!(
-            text.contains("vips: [192.0.2.80]\n\n# A machine") && text.contains("ports: [80]\n"),
-            "{text}"
-        );
+        assert_eq!(settings.to_yaml("secret.key"), include_str!("joined-0.3.0.yaml"));
     }
 
     #[test]
