@@ -22,7 +22,10 @@ const MAC: [u8; 6] = [2, 0, 0, 0, 255, 1];
 const OTHER_ADDRESS: [u8; 4] = [10, 0, 255, 2];
 const OTHER_MAC: [u8; 6] = [2, 0, 0, 0, 255, 2];
 /// Rate limit of [`Router::RateLimited`]: one reply per second, with bursts of five.
-const LIMIT: (SimTime, u64) = (1000 * MS, 5);
+///
+/// Its second is 1 % too long. Simulated timers are exact, so the router would otherwise stay in phase with one host's probes and
+/// answer only that host for ever. Real timers fire a little late and drift apart.
+const LIMIT: (SimTime, u64) = (1010 * MS, 5);
 /// What [`Router::LimitsEachSource`] leaves for a host's probes. Its other ARP frames take two of the four per second, and one of a
 /// burst of four.
 const LIMIT_FOR_EACH_SOURCE: (SimTime, u64) = (500 * MS, 3);
