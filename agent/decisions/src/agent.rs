@@ -321,6 +321,7 @@ impl Agent {
             }
             Action::ConfigApplied(staged) => {
                 self.configs.activate_staged(&self.node);
+                self.requests.persistent_drain.follow(self.node.as_member().drained, &staged.sources);
                 self.publish_generation(now);
                 self.sync_peers();
                 // Services that are already being served count as healthy until their checks fail.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use onemac_core::node::{Input, Node};
+use onemac_core::node::{Input, Node, Sources};
 use serde::{Deserialize, Serialize};
 
 use crate::configs::Configs;
@@ -91,6 +91,19 @@ impl PersistentDrain {
         }
     }
 
+    /// Follows a config change, after which the core has the services in `drained` drained. A drain that a new service has inherited
+    /// outlasts a reboot if the original did.
+    pub(crate) fn follow(&mut self, drained: BTreeSet<String>, sources: &Sources) {
+        let inherits = |name: &String| {
+            sources.get(name).is_some_and(|from| !from.is_empty() && from.is_subset(&self.services))
+        };
+        let stays = |name: &String| self.services.contains(name) || inherits(name);
+        self.services = drained.into_iter().filter(stays).collect();
+        if self.is_empty() {
+            *self = Self::default();
+        }
+    }
+
     /// Forgets a drain that was stored by another host or cluster.
     pub(crate) fn remove_foreign(&mut self, configs: &Configs) {
         if self.of != cluster_and_host(configs) {
@@ -110,4 +123,24 @@ impl PersistentDrain {
 
 fn cluster_and_host(configs: &Configs) -> (String, String) {
     (configs.active().cluster.clone(), configs.me.name.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(names: &[&str]) -> BTreeSet<String> {
+        names.iter().map(|name| (*name).to_owned()).collect()
+    }
+
+    #[test]
+    fn persistent_drain_follows_renamed_and_removed_services() {
+        let mut drain = PersistentDrain { services: names(&["web"]), ..PersistentDrain::default() };
+        // `mail` is drained only until the next reboot, and `default` gets one of the ports of `web`.
+        let sources = ["www", "default"].map(|name| (name.to_owned(), names(&["web"])));
+        drain.follow(names(&["mail", "www"]), &sources.into());
+        assert_eq!(drain.services, names(&["www"]));
+        drain.follow(names(&["mail"]), &Sources::new());
+        assert!(drain.is_empty());
+    }
 }

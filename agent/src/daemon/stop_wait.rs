@@ -1,6 +1,5 @@
 //! Tells the operator what a leaving agent is waiting for, for how long, and how to end the wait.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::mem::discriminant;
 use std::time::Duration;
@@ -23,8 +22,6 @@ const HANDOVER_EXPIRIES: u32 = 3;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OpenConnections {
     pub summary: LiveConnections,
-    /// The slices that they are in, each with its service.
-    pub slices: BTreeSet<(String, u32)>,
 }
 
 impl fmt::Display for OpenConnections {
@@ -122,17 +119,12 @@ impl WaitLog {
         }
     }
 
-    /// Returns the connections that the agent has stopped waiting for, and logs them unless the operator has interrupted
-    /// the wait. Call this when the agent exits.
-    pub fn finish(&mut self, now: Time, agent: &Agent, is_interrupted: bool) -> Option<OpenConnections> {
-        let is_cut_short = agent.stop_deadline().is_some_and(|deadline| now >= deadline);
-        let (began, _, wait) = self.last.take().filter(|_| is_cut_short)?;
-        let Reason::Connections(open) = wait.reason else { return None };
-        if !is_interrupted {
+    /// Logs the connections that the agent was waiting for when the stop timeout expired.
+    pub fn give_up(&mut self, now: Time) {
+        if let Some((began, _, StopWait { reason: Reason::Connections(open), .. })) = self.last.take() {
             let waited = format_age(now.since(began).as_secs() + 1);
             tracing::info!("gave up {open} after {waited}; `timing.stop_timeout` sets this limit");
         }
-        Some(open)
     }
 
     fn due(&mut self, now: Time, wait: Option<StopWait>) -> Option<StopWait> {

@@ -2,6 +2,7 @@
 
 mod stop;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use onemac_config::ClusterConfig;
@@ -44,7 +45,9 @@ pub(super) struct Requests {
     is_stopped: bool,
     /// When a stop gives up waiting for open connections.
     stop_deadline: Option<Time>,
-    persistent_drain: PersistentDrain,
+    /// The slices, each with its service, whose connections the stop has given up.
+    abandoned: BTreeSet<(String, u32)>,
+    pub(super) persistent_drain: PersistentDrain,
 }
 
 impl Requests {
@@ -57,6 +60,7 @@ impl Requests {
             awake: Time::default(),
             is_stopped: false,
             stop_deadline: None,
+            abandoned: BTreeSet::new(),
             persistent_drain: PersistentDrain::default(),
         }
     }

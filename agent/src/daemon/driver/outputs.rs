@@ -130,8 +130,10 @@ impl Driver {
         if self.housekeeping.tick(now, &self.context, &self.kernel, &self.agent) {
             self.transports.update_rejection_counts(now, &mut self.agent.frames);
             self.files.checkpoint.retry_write();
-            let wait = self.stop_wait(now);
-            self.housekeeping.wait_log.update(now, wait);
+            if self.agent.abandoned_slices().is_empty() {
+                let wait = self.stop_wait(now);
+                self.housekeeping.wait_log.update(now, wait);
+            }
             let problems = self.snapshot().probe_problems(&self.agent.status(now));
             let is_held_down = self.agent.grade_of(&self.context.host.name).is_held_down;
             self.housekeeping.fault_log.update(now, is_held_down, &problems);
@@ -150,7 +152,6 @@ impl Driver {
         for ((service, slice), connections) in self.connections.scanner.live.iter().flatten() {
             if moving.get(service).is_some_and(|slices| slices.contains_key(slice)) {
                 open.summary.merge(connections);
-                open.slices.insert((service.clone(), *slice));
             }
         }
         open
@@ -168,9 +169,12 @@ impl Driver {
         }
         let is_forced = self.requests.exit_by.is_some_and(|deadline| now >= deadline);
         let has_left = state == HostState::Left && !self.activation.is_installing();
-        let is_interrupted = self.requests.exit_by.is_some();
-        if has_left && let Some(open) = self.housekeeping.wait_log.finish(now, &self.agent, is_interrupted) {
-            forget_connections(&self.context, &open.slices);
+        if has_left && !self.agent.abandoned_slices().is_empty() {
+            let is_interrupted = self.requests.exit_by.is_some();
+            if !is_interrupted {
+                self.housekeeping.wait_log.give_up(now);
+            }
+            forget_connections(&self.context, self.agent.abandoned_slices());
         }
         is_late || is_forced || has_left
     }

@@ -40,6 +40,28 @@ fn ensure_left_in_order(lab: &Lab, host: &Host, other: &Host) -> Result<()> {
     Prober::new(lab.clients(), 20, 20).udp()?.ensure_answered_once("after the stop")
 }
 
+/// Starts the agent again, and checks that the connection that was given up does not hold up a drain.
+fn ensure_next_drain_finishes(lab: &Lab, host: &Host) -> Result<()> {
+    host.start_agent()?;
+    lab.wait_settled()?;
+    ensure_output(host, 0, &["drain"], &["ends when the host reboots", "--persist"])?;
+    wait_for(lab, "the drain to finish", || {
+        let status = host.status()?;
+        Ok(owned_slices(&status)? == 0 && row(&status, &host.name())?["moving"] == 0)
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn stop_without_a_wait_forgets_its_connections() -> Result<()> {
+    let lab = start("stop_timeout: 0s")?;
+    let host = lab.host_named(&owner(&lab, CLIENT.into())?)?;
+    let mut stream = connect(&lab, CLIENT)?;
+    echo(&mut stream)?;
+    ensure!(host.stop_agent()?.success(), "{}", host.agent_log(20));
+    ensure_next_drain_finishes(&lab, host)
+}
+
 #[test]
 #[ignore = "needs root"]
 fn stop_timeout_ends_the_wait_for_an_idle_connection() -> Result<()> {
@@ -48,15 +70,7 @@ fn stop_timeout_ends_the_wait_for_an_idle_connection() -> Result<()> {
     echo(&mut stream)?;
     ensure_left_in_order(&lab, host, other)?;
     ensure!(host.agent_log(20).contains("gave up 1 open connection"), "{}", host.agent_log(20));
-
-    // The connection that was given up does not hold up the next drain.
-    host.start_agent()?;
-    lab.wait_settled()?;
-    ensure_output(host, 0, &["drain"], &["ends when the host reboots", "--persist"])?;
-    wait_for(&lab, "the drain to finish", || {
-        let status = host.status()?;
-        Ok(owned_slices(&status)? == 0 && row(&status, &host.name())?["moving"] == 0)
-    })?;
+    ensure_next_drain_finishes(&lab, host)?;
     // Its client was idle all the time, so it can continue.
     ensure_output(host, 0, &["resume"], &[])?;
     lab.wait_settled()?;

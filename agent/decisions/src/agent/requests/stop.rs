@@ -1,5 +1,7 @@
 //! Stops the agent gracefully, and limits how long it waits for open connections.
 
+use std::collections::BTreeSet;
+
 use onemac_core::node::{ConntrackScan, Input};
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
@@ -20,6 +22,11 @@ impl Agent {
         self.requests.stop_deadline
     }
 
+    /// Returns the slices, each with its service, that were released at the deadline although they may have had connections.
+    pub fn abandoned_slices(&self) -> &BTreeSet<(String, u32)> {
+        &self.requests.abandoned
+    }
+
     /// Makes a stopping agent give up its open connections now.
     pub fn end_stop_wait(&mut self, now: Time) {
         self.requests.stop_deadline = self.requests.stop_deadline.map(|deadline| deadline.min(now));
@@ -31,9 +38,13 @@ impl Agent {
         if !matches!(self.state(), HostState::Leaving | HostState::Left) {
             // The operator has cancelled the stop.
             self.requests.stop_deadline = None;
+            self.requests.abandoned.clear();
         }
         let is_overdue = self.requests.stop_deadline.is_some_and(|deadline| now >= deadline);
         if is_overdue && self.moving_slices().values().any(|slices| !slices.is_empty()) {
+            for (service, slices) in self.moving_slices().clone() {
+                self.requests.abandoned.extend(slices.into_keys().map(|slice| (service.clone(), slice)));
+            }
             self.handle(now, Input::Scanned(ConntrackScan { at: now, ..ConntrackScan::default() }));
         }
     }
