@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use onemac_core::time::Time;
 
-use crate::kernel::Kernel;
+use crate::kernel::{Announce, Kernel};
 
 /// Number of announcements and the interval between them. An announcement can be lost, and Linux ignores a second
 /// change within one second (`locktime` in arp(7)).
@@ -25,7 +25,7 @@ pub struct Announcements {
 impl Announcements {
     /// Announces the VIPs when this host starts serving. All hosts send identical announcements, so it is safe for
     /// several to do so. Never blocks.
-    pub fn tick(&mut self, now: Time, serves: bool, is_vip_taken: bool, kernel: &Arc<Kernel>) {
+    pub fn tick(&mut self, now: Time, serves: bool, scope: Announce, kernel: &Arc<Kernel>) {
         if serves && !self.serves {
             (self.left, self.due) = (ANNOUNCEMENT_COUNT, now);
         }
@@ -37,7 +37,7 @@ impl Announcements {
         (self.left, self.due) = (self.left - 1, now + PAUSE);
         let kernel = Arc::clone(kernel);
         kernel.links.runtime.clone().spawn(async move {
-            if let Err(error) = kernel.announce(is_vip_taken, is_repeat).await {
+            if let Err(error) = kernel.announce(scope, is_repeat).await {
                 tracing::warn!(
                     "cannot send gratuitous ARP or neighbour advertisements for the VIPs, so clients may keep using a \
                      stale MAC address: {error}"

@@ -20,7 +20,7 @@ use super::shares::Shares;
 use super::stop_wait::WaitLog;
 use super::systemd::Systemd;
 use crate::config::setup;
-use crate::kernel::Kernel;
+use crate::kernel::{Announce, Kernel};
 use crate::observe::log::Losses;
 use crate::observe::observers::Observers;
 use crate::util::error::Result;
@@ -95,7 +95,15 @@ impl Housekeeping {
             let is_running = host.name == context.host.name || node.is_peer_alive(&host.name);
             is_running && node.probe_results_for(&host.name).foreign_host.is_some()
         });
-        self.announcements.tick(now, node.state() == HostState::Serving, is_vip_taken, kernel);
+        let serves = |host: &str| node.live_report(host).is_some_and(|it| it.state == HostState::Serving);
+        let is_first =
+            !context.config.hosts.iter().any(|host| host.name < context.host.name && serves(&host.name));
+        let scope = match (is_vip_taken, is_first) {
+            (true, _) => Announce::NoVips,
+            (false, false) => Announce::CheckedVips,
+            (false, true) => Announce::AllVips,
+        };
+        self.announcements.tick(now, node.state() == HostState::Serving, scope, kernel);
         self.observers.check(&context.warnings);
         true
     }

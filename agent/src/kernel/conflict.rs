@@ -106,6 +106,8 @@ pub async fn announce(wanted: DesiredState, is_repeat: bool) -> Result<()> {
 fn probe_vips(wanted: &DesiredState, is_startup: bool) -> io::Result<Holders> {
     let limit = if is_startup { arp_budget::BACKGROUND } else { arp_budget::SERIES };
     let socket = open(if_nametoindex(wanted.interface.as_str())?)?;
+    // Nothing is read while the probes wait for the ARP budget.
+    socket.set_buffers(4 << 20);
     let mut found = Holders::default();
     let (mut is_cluster_running, first_arp) = (false, wanted.vips.iter().find(|vip| vip.is_ipv4()));
     for round in 0..PROBES {

@@ -87,6 +87,16 @@ pub struct Kernel {
     checked_vips: Mutex<Vec<IpAddr>>,
 }
 
+/// Which VIPs a host announces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Announce {
+    /// None, because the address resolution probes have found a conflict.
+    NoVips,
+    /// Not those that a reload has added. One host probes them, because a single host's kernel replies to all probes.
+    CheckedVips,
+    AllVips,
+}
+
 /// Returns a description of the conflict if another local interface or a machine outside the cluster has a VIP.
 pub async fn describe_vip_conflict(links: &Links, wanted: &DesiredState) -> Result<Option<String>> {
     match links.find_local_conflict(&wanted.vips).await? {
@@ -302,10 +312,9 @@ impl Kernel {
     }
 
     /// Sends gratuitous ARP and unsolicited neighbour advertisements for the VIPs and for the real servers' gateway.
-    /// This is skipped if something else has the address, because it would lose its clients. `is_vip_taken` tells whether the
-    /// address resolution probes have found that.
-    pub async fn announce(&self, is_vip_taken: bool, is_repeat: bool) -> Result<()> {
-        let wanted = self.path.lock().await.wanted.clone();
+    /// This is skipped if something else has the address, because it would lose its clients.
+    pub async fn announce(&self, scope: Announce, is_repeat: bool) -> Result<()> {
+        let mut wanted = self.path.lock().await.wanted.clone();
         if self.links.find_local_conflict(&wanted.vips).await?.is_some() {
             return Ok(());
         }
@@ -313,8 +322,9 @@ impl Kernel {
             Some(gateway) => Some(for_gateway(&self.links, &wanted, gateway).await?),
             None => None,
         };
+        wanted.vips.retain(|vip| scope == Announce::AllVips || self.checked_vips.lock().contains(vip));
         // In relay mode, each VIP is announced by the host that receives it.
-        if !wanted.is_relay_mode() && !is_vip_taken && self.are_added_vips_free(&wanted).await? {
+        if !wanted.is_relay_mode() && scope != Announce::NoVips && self.are_added_vips_free(&wanted).await? {
             conflict::announce(wanted, is_repeat).await?;
         }
         if let Some(gateway) = gateway
