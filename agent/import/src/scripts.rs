@@ -21,7 +21,7 @@ const RESTRICTED: [&str; 17] = [
 /// Directories that `ProtectHome=` and `PrivateTmp=` hide.
 const HIDDEN: [&str; 4] = ["/root", "/home", "/tmp", "/var/tmp"];
 /// Prefixes of the paths that a script can write to in the sandbox.
-const WRITABLE: [&str; 4] = ["/dev/", "/proc/sys/net/", "/run/onemac/", "/run/onemac@"];
+const WRITABLE: [&str; 5] = ["/dev/", "/etc/onemac/", "/proc/sys/net/", "/run/onemac/", "/run/onemac@"];
 
 const MAX_SOURCED_FILES: usize = 8;
 const MAX_VARIABLES: usize = 16;
@@ -63,7 +63,7 @@ pub struct Analysis {
 /// Examines a command. Without `find`, only the command line is examined.
 #[must_use]
 pub fn analyse(command: &[String], find: Option<FindFile>) -> Analysis {
-    let command = command.strip_prefix(&["/usr/bin/env".to_owned()]).unwrap_or(command);
+    let command = without_env(command);
     let (script, cannot_run) = match find.map(|find| read_script(command, find)) {
         Some(Ok(script)) => (script, None),
         Some(Err(why)) => (String::new(), Some(why)),
@@ -90,6 +90,13 @@ pub fn analyse(command: &[String], find: Option<FindFile>) -> Analysis {
             .find_map(|words| restricted_program(&words))
             .or_else(|| lines().find_map(restricted_file)),
     }
+}
+
+/// Returns the command that `env` runs, or the whole command if `env` has options.
+fn without_env(command: &[String]) -> &[String] {
+    let Some(rest) = command.strip_prefix(&["/usr/bin/env".to_owned()]) else { return command };
+    let program = rest.iter().position(|word| word.starts_with('-') || !word.contains('='));
+    program.filter(|index| !rest[*index].starts_with('-')).map_or(command, |index| &rest[index..])
 }
 
 /// Returns the text of the script that a command runs, which is empty for a binary.
@@ -249,6 +256,7 @@ mod tests {
             ("date | tee -a /var/log/state", Some("writes to a file")),
             ("cat >>/run/onemac.log", Some("writes to a file")),
             ("cat >>/run/onemac/events", None),
+            ("echo active >/etc/onemac/role", None),
             ("test -f /tmp/up", Some("uses /tmp")),
             ("ss -ltn | grep -q :80 >/dev/null 2>&1", None),
             ("systemctl is-active ssh && pidof mail", None),
@@ -269,7 +277,7 @@ mod tests {
     fn reads_the_script_behind_a_command() {
         let find: FindFile = |path| {
             let (is_executable, text) = match path {
-                "/bin/sh" | "bash" => (true, None),
+                "/bin/sh" | "bash" | "/usr/bin/env" => (true, None),
                 "/plain" => (false, Some("pkill keepalived")),
                 "/sources" => (true, Some(". /plain")),
                 "/python2" => (true, Some("#!/usr/bin/python2\n")),
@@ -280,6 +288,8 @@ mod tests {
         let of =
             |command: &str| analyse(&command.split(' ').map(String::from).collect::<Vec<_>>(), Some(find));
         assert!(of("/usr/bin/env bash /plain").controls_keepalived && of("/sources").controls_keepalived);
+        assert!(of("/usr/bin/env A=1 bash /plain").controls_keepalived);
+        assert_eq!(of("/usr/bin/env -i A=1 /sources").cannot_run, None);
         assert_eq!(of("/plain").cannot_run, Some(CannotRun::NotExecutable("/plain".into())));
         for (command, missing) in [
             ("/usr/bin/env killall", "killall"),

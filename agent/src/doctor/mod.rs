@@ -209,7 +209,7 @@ pub async fn check_running_agent(run_dir: &Path) -> Result<Diagnosis> {
         Err(Failure::NoAgent(why)) => {
             return Ok(Diagnosis { report: check_without_agent(run_dir, why).await, agent_missing: true });
         }
-        Err(Failure::Failed(why)) => {
+        Err(Failure::Failed(why) | Failure::Unconfirmed(why)) => {
             let restart = format!("run `systemctl restart {}`", names().unit);
             let advice = if geteuid().is_root() { &restart } else { "run this command as root" };
             report.bad("the agent does not respond", why, advice);

@@ -5,6 +5,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
 use onemac_test_env::{Host, Lab, Plan, addr};
 use serde_json::Value;
 
@@ -87,7 +88,11 @@ fn doctor_passes_healthy_cluster_and_reports_faults() -> Result<()> {
     let is_missed =
         || Ok(ensure_finding(examine(host, &[])?, &["host h3 is down", "check the machine"]).is_ok());
     lab.wait_until("h3 to be missed", PATIENCE, is_missed)?;
-    Ok(())
+
+    host.signal_agent(Signal::SIGSTOP)?;
+    let stopped = examine(host, &[]);
+    host.signal_agent(Signal::SIGCONT)?;
+    ensure_finding(stopped?, &["the agent does not respond", "systemctl restart"])
 }
 
 /// Operators run the doctor only after something has gone wrong, so the agent must warn on its own.
