@@ -88,7 +88,8 @@ impl Input {
                 "more than {MAX_INCLUDED_FILES} files are included, which is the limit. Narrow the pattern"
             ))
         };
-        let in_copy = self.copy.clone().zip(pattern.strip_prefix(CONFIG_DIRECTORY));
+        let in_copy = (self.copy.clone().zip(pattern.strip_prefix(CONFIG_DIRECTORY)))
+            .filter(|(copy, pattern)| !is_left_behind(Path::new(CONFIG_DIRECTORY), copy, pattern));
         let (directory, pattern) =
             in_copy.unwrap_or((file.parent().unwrap_or(Path::new("")).to_owned(), pattern));
         if self.is_peer && pattern.starts_with('/') {
@@ -148,6 +149,13 @@ impl Input {
         let Some((first, file, own)) = self.parts.get(part) else { return note.at("") };
         Note { line: Some(line - first + own), what: note.what.clone() }.at(&file.display().to_string())
     }
+}
+
+/// Returns whether a pattern matches files only in the original directory, because just the main file was copied.
+fn is_left_behind(original: &Path, copy: &Path, pattern: &str) -> bool {
+    let has_match =
+        |directory| expand_braces(pattern).into_iter().flatten().any(|it| !glob(directory, &it).is_empty());
+    !has_match(copy) && has_match(original)
 }
 
 fn ensure_size(file: &Path, bytes: usize) -> Result<()> {
@@ -303,6 +311,17 @@ mod tests {
         let (text, _) =
             read(&[("lb2/keepalived.conf", "include /etc/keepalived/conf.d/*\n"), ("lb2/conf.d/a", "a")]);
         assert_eq!(text.unwrap(), "a\n");
+    }
+
+    #[test]
+    fn files_that_were_not_copied_are_read_from_the_original_directory() {
+        let [original, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let is_left = || is_left_behind(original.path(), copy.path(), "vs_*.conf");
+        assert!(!is_left());
+        File::create(original.path().join("vs_a.conf")).unwrap();
+        assert!(is_left());
+        File::create(copy.path().join("vs_b.conf")).unwrap();
+        assert!(!is_left());
     }
 
     #[test]
