@@ -162,6 +162,9 @@ fn active_hooks_run_again_after_a_split_brain() -> Result<()> {
     let lab = pair()?;
     lab.switch().partition(&["h1"], &["h2"], "")?;
     wait_for_hooks(&lab, 2, "standby active")?;
+    // Just after the takeover, an acknowledgement from before the partition still counts. It would end h1's lease, and h2
+    // would stay active until h1 has rejoined.
+    std::thread::sleep(std::time::Duration::from_secs(1));
     lab.switch().heal_partition()?;
     wait_for_hooks(&lab, 2, "standby active standby")?;
     // If h1 sees the conflict too, it gives up the role for a moment.
