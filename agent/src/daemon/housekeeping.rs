@@ -99,9 +99,9 @@ impl Housekeeping {
         let is_first =
             !context.config.hosts.iter().any(|host| host.name < context.host.name && serves(&host.name));
         let scope = match (is_vip_taken, is_first) {
-            (true, _) => Announce::NoVips,
-            (false, false) => Announce::CheckedVips,
-            (false, true) => Announce::AllVips,
+            (true, _) => Announce::Nothing,
+            (false, false) => Announce::Checked,
+            (false, true) => Announce::All,
         };
         self.announcements.tick(now, node.state() == HostState::Serving, scope, kernel);
         self.observers.check(&context.warnings);

@@ -91,10 +91,10 @@ pub struct Kernel {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Announce {
     /// None, because the address resolution probes have found a conflict.
-    NoVips,
+    Nothing,
     /// Not those that a reload has added. One host probes them, because a single host's kernel replies to all probes.
-    CheckedVips,
-    AllVips,
+    Checked,
+    All,
 }
 
 /// Returns a description of the conflict if another local interface or a machine outside the cluster has a VIP.
@@ -322,9 +322,9 @@ impl Kernel {
             Some(gateway) => Some(for_gateway(&self.links, &wanted, gateway).await?),
             None => None,
         };
-        wanted.vips.retain(|vip| scope == Announce::AllVips || self.checked_vips.lock().contains(vip));
+        wanted.vips.retain(|vip| scope == Announce::All || self.checked_vips.lock().contains(vip));
         // In relay mode, each VIP is announced by the host that receives it.
-        if !wanted.is_relay_mode() && scope != Announce::NoVips && self.are_added_vips_free(&wanted).await? {
+        if !wanted.is_relay_mode() && scope != Announce::Nothing && self.are_added_vips_free(&wanted).await? {
             conflict::announce(wanted, is_repeat).await?;
         }
         if let Some(gateway) = gateway
