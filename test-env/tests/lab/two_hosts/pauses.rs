@@ -222,7 +222,8 @@ fn survives_stalls(link: &str, queue: Queue) -> Result<()> {
                 pair.pause(queue)?;
                 sleep(Duration::from_millis(stall));
                 pair.resume()?;
-                sleep(HEARTBEAT);
+                // One interval may end just before h1's next heartbeat, and h2 would see two stalls as one.
+                sleep(HEARTBEAT * 2);
                 ensure_no_mtu_warning(&pair.lab)
             })?;
             // The effects of the last stall can take a lease to appear.
