@@ -188,7 +188,7 @@ impl Plan<'_> {
     }
 
     /// Returns the destination address that tags accepted frames for [`Self::dispatch_chain`]. Every path from there
-    /// overwrites it. It depends on the cluster MAC, because another agent may use the same interface.
+    /// overwrites it.
     fn dispatch_tag(&self) -> MacAddr {
         let [_, _, c, d, e, f] = self.wanted.cluster_mac.0;
         MacAddr([0x0e, 0xbf, c, d, e, f])
