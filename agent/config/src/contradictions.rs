@@ -3,11 +3,13 @@
 //! Each conflict is a row of [`TABLE`]. The rules run on whichever parts of the config could be parsed, so conflicts
 //! are reported together with all other problems.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crate::keywords::{Affinity, AllFailed, Engine, Flag, Link, Method, Mode, Xdp};
 use crate::model::{
-    Backends, CheckKind, ClusterConfig, Gateway, Server, ServerAddress, Service, counts_connections,
+    Backends, CheckKind, ClusterConfig, Gateway, Server, ServerAddress, Service, ServiceAddress,
+    counts_connections,
 };
 use crate::problem::{Pos, Sink};
 use crate::tree::{Node, Value};
@@ -42,6 +44,37 @@ const TABLE: &[Row] = &[
     (
         |d| services(d, "role_hooks", |s| !s.role_hooks.is_empty() && s.mode != Mode::Single),
         "hosts only have roles in an active/standby service; use `mode: single`, or remove the key",
+    ),
+    (
+        |d| services(d, "addresses", |s| !s.addresses.is_empty() && s.mode != Mode::Single),
+        "these addresses move with the active host of an active/standby service; use `mode: single`, or remove the key",
+    ),
+    (
+        |d| services(d, "addresses", |s| !s.addresses.is_empty() && s.backends.is_some()),
+        "traffic for these addresses is not forwarded to real servers; use `backends.gateway` for the real servers' gateway, or move the key to a service that `follows` this one",
+    ),
+    (
+        |d| addresses(d, "interface", |a| d.hosts.iter().any(|host| host.interface == a.interface)),
+        "this is the service interface of a host; put the address in `vips` instead",
+    ),
+    (
+        |d| addresses(d, "address", |a| d.vips.contains(&a.address)),
+        "this address is also in `vips`, which are on the service interface; remove one of the two entries",
+    ),
+    (
+        |d| {
+            addresses(d, "address", |a| {
+                d.is_host(a.address) || is_server(d, a.address) || is_gateway(d, a.address)
+            })
+        },
+        "a host, a real server or a gateway already has this address; choose an unused address",
+    ),
+    (
+        |d| {
+            let mut seen = BTreeSet::new();
+            addresses(d, "address", |a| !seen.insert(a.address))
+        },
+        "an earlier entry of `addresses` has the same address; list each address only once",
     ),
     (
         |d| {
@@ -127,8 +160,7 @@ const TABLE: &[Row] = &[
     ),
     (
         |d| {
-            let gateways = || d.services.iter().filter_map(|s| s.backends.as_ref()?.gateway.as_ref());
-            let is_taken = |ip| is_server(d, ip) || gateways().any(|gateway| gateway.address == ip);
+            let is_taken = |ip| is_server(d, ip) || is_gateway(d, ip);
             backends(d, "test_client", |_, b| b.test_client.is_some_and(is_taken))
         },
         "a real server or a gateway already has this address; choose an unused address",
@@ -304,6 +336,25 @@ fn is_server(config: &ClusterConfig, address: IpAddr) -> bool {
         backends.servers.iter().map(|s| s.address).chain(backends.sorry.map(|sorry| sorry.address))
     });
     addresses.any(|it| it == ServerAddress::Ip(address))
+}
+
+fn is_gateway(config: &ClusterConfig, address: IpAddr) -> bool {
+    let mut gateways = config.services.iter().filter_map(|s| s.backends.as_ref()?.gateway.as_ref());
+    gateways.any(|gateway| gateway.address == address)
+}
+
+/// Returns the path of `key` in each entry of `addresses` that matches `is_wrong`.
+fn addresses(
+    config: &ClusterConfig,
+    key: &str,
+    mut is_wrong: impl FnMut(&ServiceAddress) -> bool,
+) -> Vec<String> {
+    let mut keys = Vec::new();
+    for (i, service) in config.services.iter().enumerate() {
+        let wrong = service.addresses.iter().enumerate().filter(|(_, entry)| is_wrong(entry));
+        keys.extend(wrong.map(|(j, _)| format!("services[{i}].addresses[{j}].{key}")));
+    }
+    keys
 }
 
 /// Finds services with a gateway that use a different engine from the first such service.

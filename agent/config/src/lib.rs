@@ -51,8 +51,8 @@ pub use limits::*;
 pub use mac::{MacAddr, MacParseError};
 pub use model::{
     Backends, Check, CheckKind, ClientCertificate, ClusterConfig, ConnectionSync, Gateway, Host,
-    IpvsTimeouts, Metrics, Netmask, PortRange, Quorum, RoleHook, Server, ServerAddress, Service, ServiceHost,
-    SorryServer, Timing, TlsOptions, Tunnel,
+    IpvsTimeouts, Metrics, Netmask, PortRange, Quorum, RoleHook, Server, ServerAddress, Service,
+    ServiceAddress, ServiceHost, SorryServer, Timing, TlsOptions, Tunnel,
 };
 pub use notes::Note;
 pub use print::services_to_yaml;

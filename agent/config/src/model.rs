@@ -3,7 +3,8 @@
 mod backends;
 mod check;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -71,6 +72,11 @@ impl ClusterConfig {
     #[must_use]
     pub fn service(&self, name: &str) -> Option<&Service> {
         self.services.iter().find(|service| service.name == name)
+    }
+
+    /// Returns the `addresses` of all services, each with its service.
+    pub fn service_addresses(&self) -> impl Iterator<Item = (&Service, &ServiceAddress)> {
+        self.services.iter().flat_map(|service| service.addresses.iter().map(move |it| (service, it)))
     }
 
     /// Returns the host with this name, compared case-insensitively.
@@ -236,6 +242,8 @@ pub struct Service {
     pub check: Vec<Check>,
     /// Interfaces whose link must be up for a host to count as healthy for this service.
     pub track_interfaces: Vec<String>,
+    /// With [`Mode::Single`], the addresses on other interfaces that move with the active host, in file order.
+    pub addresses: Vec<ServiceAddress>,
     /// With [`Mode::Single`], the commands that a host runs when its role changes, in order.
     pub role_hooks: Vec<RoleHook>,
     /// Real servers in director mode.
@@ -251,6 +259,12 @@ impl Service {
             && [Protocol::Tcp, Protocol::Udp].iter().all(|protocol| self.protocols.contains(protocol))
             && self.backends.is_none()
             && self.affinity != Affinity::ClientPort
+    }
+
+    /// Returns the interfaces whose link the service needs: those in `track_interfaces` and those of its `addresses`.
+    #[must_use]
+    pub fn required_interfaces(&self) -> BTreeSet<String> {
+        self.track_interfaces.iter().chain(self.addresses.iter().map(|it| &it.interface)).cloned().collect()
     }
 
     /// Whether one of the service's checks tests for the primary role.
@@ -293,9 +307,27 @@ impl Default for Service {
             all_failed: AllFailed::Serve,
             check: Vec::new(),
             track_interfaces: Vec::new(),
+            addresses: Vec::new(),
             role_hooks: Vec::new(),
             backends: None,
         }
+    }
+}
+
+/// An address on another interface than the service interface, which only a service's active host has.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ServiceAddress {
+    /// The address, which appears nowhere else in the config.
+    pub address: IpAddr,
+    /// The configured prefix length, or else 32 for IPv4 and 128 for IPv6.
+    pub prefix_length: u8,
+    /// The interface, which has the same name on every host.
+    pub interface: String,
+}
+
+impl fmt::Display for ServiceAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{} on {}", self.address, self.prefix_length, self.interface)
     }
 }
 

@@ -192,7 +192,7 @@ impl ClusterConfig {
             leader
                 .into_iter()
                 .chain([service])
-                .any(|it| !it.check.is_empty() || !it.track_interfaces.is_empty())
+                .any(|it| !it.check.is_empty() || !it.required_interfaces().is_empty())
         });
         (self.router && !is_checked && self.hosts.len() > 1).then(|| Note {
             what: "router: if a host loses its uplink, there is no failover and its clients cannot reach other networks".into(),

@@ -5,11 +5,12 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use crate::address::bits;
 use crate::duration;
 use crate::keywords::{Affinity, AllFailed, Rcode, RecordType, Track, Xdp};
 use crate::model::{
     Backends, Check, CheckKind, ClusterConfig, Gateway, Host, IpvsTimeouts, Netmask, Quorum, RoleHook,
-    Server, ServerAddress, Service, ServiceHost, SorryServer, TlsOptions, Tunnel,
+    Server, ServerAddress, Service, ServiceAddress, ServiceHost, SorryServer, TlsOptions, Tunnel,
 };
 use crate::read::{ipv4_netmask, print_range};
 
@@ -150,6 +151,9 @@ impl Out {
         if !service.track_interfaces.is_empty() {
             self.line(4, "track_interfaces", words(&service.track_interfaces));
         }
+        if !service.addresses.is_empty() {
+            self.entries("addresses", service.addresses.iter().map(service_address));
+        }
         if !service.role_hooks.is_empty() {
             self.entries("role_hooks", service.role_hooks.iter().map(role_hook));
         }
@@ -227,6 +231,11 @@ fn service_host(host: &ServiceHost) -> String {
         None => text(&host.name),
         Some(weight) => format!("{{ name: {}, weight: {weight} }}", text(&host.name)),
     }
+}
+
+fn service_address(entry: &ServiceAddress) -> String {
+    let prefix_length = Some(entry.prefix_length).filter(|length| *length < bits(entry.address));
+    format!("{{ address: {}, interface: {} }}", vip(entry.address, prefix_length), text(&entry.interface))
 }
 
 fn role_hook(hook: &RoleHook) -> String {

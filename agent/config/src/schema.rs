@@ -13,8 +13,8 @@ use crate::keywords::{
     RecordType, Role, Scheduler, Track, TunnelType, Xdp,
 };
 use crate::limits::{
-    MAX_HOSTS, MAX_PORTS, MAX_ROLE_HOOKS, MAX_SERVERS, MAX_SERVICES, MAX_SLICES, MAX_TRACKED_INTERFACES,
-    MAX_VIPS, MAX_WEIGHT, MIN_SLICES,
+    MAX_HOSTS, MAX_PORTS, MAX_ROLE_HOOKS, MAX_SERVERS, MAX_SERVICE_ADDRESSES, MAX_SERVICES, MAX_SLICES,
+    MAX_TRACKED_INTERFACES, MAX_VIPS, MAX_WEIGHT, MIN_SLICES,
 };
 use crate::read::CheckType;
 
@@ -80,7 +80,7 @@ impl Section {
 }
 
 /// All sections, used to find where a misplaced key belongs.
-pub(crate) const ALL: [&Section; 15] = [
+pub(crate) const ALL: [&Section; 16] = [
     &TOP,
     &TIMING,
     &HOST,
@@ -96,6 +96,7 @@ pub(crate) const ALL: [&Section; 15] = [
     &GATEWAY,
     &SORRY,
     &SERVER,
+    &SERVICE_ADDRESS,
 ];
 
 pub(crate) static TOP: Section = Section {
@@ -286,6 +287,11 @@ pub(crate) static SERVICE: Section = Section {
         ),
         optional("track_interfaces", List(&Text, MAX_TRACKED_INTERFACES), "a list of interface names"),
         optional(
+            "addresses",
+            List(&Mapping(&SERVICE_ADDRESS), MAX_SERVICE_ADDRESSES),
+            "a list of mappings with `address` and `interface`",
+        ),
+        optional(
             "role_hooks",
             List(&Mapping(&ROLE_HOOK), MAX_ROLE_HOOKS),
             "a list of mappings with `when` and `command`",
@@ -306,13 +312,28 @@ pub(crate) static SERVICE: Section = Section {
         ("nodes", "hosts"),
         ("members", "hosts"),
         ("eligible", "hosts"),
-        ("addresses", "vips"),
+        ("virtual_ipaddress", "addresses"),
         ("failback", "preempt"),
         ("with", "follows"),
         ("same_as", "follows"),
         ("companion", "follows"),
         ("notify_master", "role_hooks"),
         ("notify_backup", "role_hooks"),
+    ],
+};
+
+pub(crate) static SERVICE_ADDRESS: Section = Section {
+    place: "in an entry of `addresses`",
+    keys: &[
+        required("address", Text, "an IP address with an optional prefix length, such as `203.0.113.80/24`"),
+        required("interface", Text, "the name of the interface that gets the address, such as `eth1`"),
+    ],
+    synonyms: &[
+        ("ip", "address"),
+        ("vip", "address"),
+        ("dev", "interface"),
+        ("device", "interface"),
+        ("iface", "interface"),
     ],
 };
 

@@ -50,6 +50,7 @@ services:
     mode: single
     check: { type: tcp, role: true }
     track_interfaces: [eth1]
+    addresses: [{ address: 203.0.113.80/24, interface: eth2 }]
     role_hooks:
       - { when: [standby, fault, stopped], command: [/usr/local/sbin/demote], user: postgres, timeout: 30s, repeat: false }
   - name: web

@@ -347,6 +347,7 @@ fn services(vips: Vec<IpAddr>) -> BoxedStrategy<Vec<Service>> {
                             cut_connections: preempt && mode == Mode::Single,
                             follows: None,
                             track_interfaces: Vec::new(),
+                            addresses: Vec::new(),
                             role_hooks: Vec::new(),
                             track,
                             vips,

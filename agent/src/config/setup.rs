@@ -369,6 +369,12 @@ mod tests {
             ("## `services`", "track_interfaces", "ports: [80]", "ports: [80], track_interfaces: [eth1]"),
             (
                 "## `services`",
+                "addresses",
+                "ports: [80]",
+                "ports: [80], mode: single, addresses: [{ address: 203.0.113.80, interface: eth1 }]",
+            ),
+            (
+                "## `services`",
                 "role_hooks",
                 "ports: [80]",
                 "ports: [80], mode: single, role_hooks: [{ when: [active], command: [/bin/true] }]",

@@ -4,6 +4,7 @@
 //! A reader only returns `None`, or omits a list entry, after reporting the reason. The other readers can therefore
 //! continue and report their own errors, and [`crate::parse`] accepts a config only if there are none.
 
+mod addresses;
 mod argv;
 mod backends;
 mod backends_context;

@@ -11,7 +11,9 @@ use crate::nearest::find_within_distance;
 use crate::problem::Sink;
 use crate::read::check::CheckOwner;
 use crate::read::hosts::Hosts;
-use crate::read::{backends, backends_context, check, follows, name, optional, ports, roles, service_hosts};
+use crate::read::{
+    addresses, backends, backends_context, check, follows, name, optional, ports, roles, service_hosts,
+};
 use crate::schema;
 use crate::slot::{Located, Slot};
 use crate::tree::Value;
@@ -154,6 +156,7 @@ fn service(
     let all_failed = optional(fields.get("all_failed"), usual, |slot| slot.keyword(sink));
     let track_interfaces =
         optional(fields.get("track_interfaces"), Vec::new(), |slot| roles::interfaces(slot, sink));
+    let addresses = optional(fields.get("addresses"), Vec::new(), |slot| addresses::read(slot, sink));
     let role_hooks = optional(fields.get("role_hooks"), Vec::new(), |slot| roles::hooks(slot, sink));
     let director = backends_context::Context {
         vips: context.vips,
@@ -180,6 +183,7 @@ fn service(
         all_failed: all_failed?,
         check: check?,
         track_interfaces: track_interfaces?,
+        addresses: addresses?,
         role_hooks: role_hooks?,
         backends: backends?,
     })

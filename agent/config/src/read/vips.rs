@@ -15,17 +15,7 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> (Vec<Located<IpAddr>>, B
     let mut first_lines: HashMap<IpAddr, usize> = HashMap::new();
     let (mut vips, mut prefixes) = (Vec::new(), BTreeMap::new());
     for entry in entries.unwrap_or_default() {
-        let Some((vip, prefix_length)) = with_prefix(&entry, sink) else { continue };
-        if let Some(fault) = unreachable_reason(vip) {
-            let draft = entry.report_invalid(sink, format_args!("is `{vip}`, {fault}"));
-            draft.expected("an address that clients can reach");
-            if let IpAddr::V6(v6) = vip
-                && let Some(v4) = v6.to_ipv4_mapped()
-            {
-                draft.did_you_mean(v4);
-            }
-            continue;
-        }
+        let Some((vip, prefix_length)) = reachable(&entry, sink) else { continue };
         if let Some(line) = first_lines.get(&vip) {
             entry
                 .report_invalid(sink, format_args!("repeats `{vip}`"))
@@ -38,6 +28,22 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> (Vec<Located<IpAddr>>, B
         prefixes.extend(prefix_length.map(|length| (vip, length)));
     }
     (vips, prefixes)
+}
+
+/// Like [`with_prefix`], but rejects an address that clients cannot reach.
+pub(super) fn reachable(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)> {
+    let (vip, prefix_length) = with_prefix(entry, sink)?;
+    if let Some(fault) = unreachable_reason(vip) {
+        let draft = entry.report_invalid(sink, format_args!("is `{vip}`, {fault}"));
+        draft.expected("an address that clients can reach");
+        if let IpAddr::V6(v6) = vip
+            && let Some(v4) = v6.to_ipv4_mapped()
+        {
+            draft.did_you_mean(v4);
+        }
+        return None;
+    }
+    Some((vip, prefix_length))
 }
 
 /// Reads an address with an optional prefix length. A host prefix is normalised to `None`, so that both spellings print

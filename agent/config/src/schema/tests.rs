@@ -59,9 +59,13 @@ fn every_key_is_documented() {
         }
         assert_eq!(rows.len(), section.keys.len(), "keys {}", section.place);
     }
-    for (section, owner) in
-        [(&TUNNEL, "tunnel"), (&GATEWAY, "gateway"), (&SORRY, "sorry"), (&SERVICE_HOST, "hosts")]
-    {
+    for (section, owner) in [
+        (&TUNNEL, "tunnel"),
+        (&GATEWAY, "gateway"),
+        (&SORRY, "sorry"),
+        (&SERVICE_HOST, "hosts"),
+        (&SERVICE_ADDRESS, "addresses"),
+    ] {
         let rows = || page.lines().filter(|line| line.starts_with(&format!("| `{owner}` |")));
         for key in section.keys {
             let named = [format!("{}:", key.name), format!("`{}`", key.name)];
