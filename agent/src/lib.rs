@@ -16,8 +16,11 @@ mod doctor;
 mod gossip;
 mod kernel;
 #[cfg(test)]
+mod layers;
+#[cfg(test)]
 mod malformed_input;
 mod observe;
+mod observers;
 mod realserver;
 mod storage;
 

@@ -14,7 +14,7 @@ use std::path::Path;
 pub use onemac_decisions::auth::{Key, SecretId};
 
 use super::secret_mode;
-use crate::storage::durable::{self, OwnerNotKept};
+use crate::util::durable::{self, OwnerNotKept};
 use crate::util::error::Result;
 use crate::util::random;
 

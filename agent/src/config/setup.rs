@@ -13,9 +13,7 @@ use onemac_rules::{Affinity, DesiredState, Gateway, MacAddr, Probes, gateway_mac
 
 use crate::config::instance::{self, names};
 use crate::config::secret::Secrets;
-use crate::director::forwards::{Hosts, Neighbours};
-use crate::director::{client_probe, forwards};
-use crate::kernel::addresses;
+use crate::util::addresses;
 use crate::util::error::{Failure, Result};
 
 /// Maximum size of a config file. The largest possible configuration is a few hundred KiB.
@@ -164,8 +162,9 @@ pub fn require_port(
     }
 }
 
-/// Returns the initial kernel state for this host, in which it accepts no traffic.
-pub fn initial_state(config: &ClusterConfig, host: &Host, secrets: &Secrets) -> DesiredState {
+/// Returns the initial kernel state for this host, in which it accepts no traffic. `director::initial_state` completes
+/// it with the forwarding to real servers.
+pub fn state_without_forwarding(config: &ClusterConfig, host: &Host, secrets: &Secrets) -> DesiredState {
     DesiredState {
         table: &names().table,
         interface: host.interface.clone(),
@@ -181,11 +180,11 @@ pub fn initial_state(config: &ClusterConfig, host: &Host, secrets: &Secrets) -> 
         slices: config.slices,
         seed: secrets.hash_seed(),
         services: kernel_services(config),
-        forwards: forwards::initial(config, &Hosts::new(config, host), &Neighbours::new()),
-        connections: forwards::max_connections(memory_kib()),
+        forwards: Vec::new(),
+        connections: 0,
         gateway: gateway(config),
-        serves_directors: forwards::hosts_are_real_servers(config),
-        test_clients: client_probe::clients(config),
+        serves_directors: false,
+        test_clients: Default::default(),
         remote_connections: Default::default(),
         just_moved: false,
         internal_interfaces: Default::default(),
@@ -196,13 +195,6 @@ pub fn initial_state(config: &ClusterConfig, host: &Host, secrets: &Secrets) -> 
         // Replaced with a random token when the rules are installed.
         token: Default::default(),
     }
-}
-
-/// Returns this machine's total memory in KiB, or 0 if the kernel does not report it.
-fn memory_kib() -> u64 {
-    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    total.and_then(|total| total.trim().strip_suffix(" kB")?.parse().ok()).unwrap_or(0)
 }
 
 /// Returns the gateway addresses that real servers send their replies through, and the interface for those addresses.

@@ -5,6 +5,7 @@
 
 pub mod check;
 pub mod client;
+pub mod config_drift;
 pub mod messages;
 pub mod public;
 pub mod server;

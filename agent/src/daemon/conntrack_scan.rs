@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use self::stranded::Stranded;
 use super::context::Context;
 use crate::config::setup;
-use crate::kernel::addresses;
+use crate::util::addresses;
 use crate::util::clock;
 use crate::util::error::Result;
 use crate::util::names::NAMED_CONNECTIONS;

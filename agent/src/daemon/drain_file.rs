@@ -12,7 +12,7 @@ use onemac_decisions::operator::PersistentDrain;
 use onemac_decisions::refusal::{CommandResult, Refusal};
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::storage::{durable, files};
+use crate::util::{durable, files};
 
 pub struct DrainFile {
     path: PathBuf,

@@ -22,7 +22,7 @@ use super::systemd::Systemd;
 use crate::config::setup;
 use crate::kernel::{Announce, Kernel};
 use crate::observe::log::Losses;
-use crate::observe::observers::Observers;
+use crate::observers::Observers;
 use crate::util::error::Result;
 
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -61,6 +61,7 @@ use crate::config::secret::Secrets;
 use crate::config::setup;
 use crate::control::{self, server};
 use crate::director::forwards::{Hosts, Neighbours};
+use crate::director::initial_state;
 use crate::director::{ipvs, neighbours, saved::SavedState};
 use crate::gossip::anti_entropy::{AntiEntropy, Identity};
 use crate::gossip::beacon::Beacon;
@@ -69,6 +70,7 @@ use crate::kernel::frame_watch;
 pub use crate::kernel::lock::Lock;
 use crate::kernel::netfilter::Committed;
 use crate::kernel::{Kernel, Leftover, PathState, conntrack};
+use crate::observe::conditions::LocalFault;
 use crate::observe::events::Events;
 use crate::observe::log::Log;
 use crate::observe::warnings::Warnings;
@@ -77,6 +79,7 @@ use crate::storage::generation_file::GenerationFile;
 use crate::storage::recording::{Entry, Recorder, RunHeader};
 use crate::util::clock::{self, Alarm};
 use crate::util::container;
+use crate::util::container::Environment;
 use crate::util::error::{Failure, Result};
 use crate::util::memory;
 use crate::util::random;
@@ -118,7 +121,9 @@ pub async fn run(
     let _run_dir_lock = Lock::acquire_run_dir(run_dir)?;
     let events = Events::open(run_dir, &config.cluster, &host.name);
     let warnings = Warnings::new(events.clone());
-    memory::lock(&warnings);
+    if let Err(error) = memory::lock() {
+        warnings.raise(LocalFault::MemoryNotLocked { error, environment: Environment::detect() });
+    }
     // Use an absolute path, which stays valid if the process is restarted from another directory.
     let (key, file) = (*secrets.hash_key(), std::path::absolute(file).unwrap_or_else(|_| file.into()));
     let named = HashedConfig::new(config.clone(), &key);
@@ -155,7 +160,7 @@ pub async fn run(
     let saved = SavedState::load(run_dir);
     let Context { config, host, secrets, .. } = &context;
     let forwards = saved.forwards(config, &Hosts::new(config, host), neighbours);
-    let wanted = DesiredState { forwards, ..setup::initial_state(config, host, secrets) };
+    let wanted = DesiredState { forwards, ..initial_state(config, host, secrets) };
     // Set up IPVS before clients arrive, and while a failure still leaves the system unchanged.
     let virtual_services = ipvs::DesiredState::new(saved.virtual_services(config), config.into()).await?;
     let table = ipvs::Table::start(run_dir, &warnings, &virtual_services)?;

@@ -14,16 +14,15 @@ use super::context::Context;
 use super::drain_file::DrainFile;
 use crate::config::setup;
 use crate::observe::conditions::{LocalFault, Slot};
+use crate::storage::active_config;
 use crate::storage::checkpoint::{self, CheckpointFile};
-use crate::storage::files;
 use crate::storage::generation_file::GenerationFile;
 use crate::storage::kernel_objects::Persisted;
 use crate::storage::recording::{Entry, Recorder};
 use crate::util::clock;
 use crate::util::error::Result;
+use crate::util::files;
 
-/// The active configuration, in a format that `onemac check` can read.
-const ACTIVE_CONFIG: &str = "definition.json";
 /// Hosts that have been removed from the configuration but may still be running.
 const LEAVING: &str = "leaving.json";
 /// The last applied configuration, kept for hosts that were down at the time.
@@ -75,11 +74,6 @@ pub fn load_overrides(run_dir: &Path) -> OperatorOverrides {
     load(run_dir, OVERRIDES)
 }
 
-/// Returns the active configuration of the running or killed agent.
-pub fn active_config(run_dir: &Path) -> Option<ClusterConfig> {
-    onemac_config::parse(ACTIVE_CONFIG, &Persisted::<String>::load(run_dir, ACTIVE_CONFIG).ok()?.value).ok()
-}
-
 /// Returns the configuration of a killed agent if the config file has changed since then. The next agent resumes with
 /// it to preserve connections, and then reloads the file as `onemac reload` does. Returns `None` if the file has
 /// changes that cannot be applied by a reload, since those are intended for a fresh start.
@@ -88,7 +82,7 @@ pub fn killed_agent_config(
     host: Option<&str>,
     file: &Result<ClusterConfig>,
 ) -> Option<ClusterConfig> {
-    let config = active_config(run_dir)?;
+    let config = active_config::load(run_dir)?;
     let me = &setup::pick_host(&config, host).ok()?.name;
     let is_reloadable = |file: &ClusterConfig| *file != config && needs_restart(&config, file, me).is_empty();
     file.as_ref().ok().is_none_or(is_reloadable).then_some(config)
@@ -97,7 +91,7 @@ pub fn killed_agent_config(
 /// Saves the agent's configuration state and the operator overrides, if they have changed.
 pub fn save_state(agent: &Agent, context: &Context) {
     let (dir, kept) = (&context.run_dir, agent.configs.saved_state());
-    let stored = store(dir, ACTIVE_CONFIG, agent.configs.active().to_yaml())
+    let stored = store(dir, active_config::FILE, agent.configs.active().to_yaml())
         .and(store(dir, LEAVING, kept.leaving.clone()))
         .and(store(dir, APPLIED, kept.applied.clone()));
     if let Err(error) = stored {
@@ -120,7 +114,7 @@ pub fn save_overrides(agent: &Agent, context: &Context) {
 /// from its config file. If `all` is set, the operator overrides are removed too.
 pub fn remove(run_dir: &Path, all: bool) {
     let decisions = [OVERRIDES, APPLIED].into_iter().filter(|_| all);
-    for name in [checkpoint::FILE, ACTIVE_CONFIG].into_iter().chain(decisions) {
+    for name in [checkpoint::FILE, active_config::FILE].into_iter().chain(decisions) {
         let _ = fs::remove_file(run_dir.join(name));
     }
 }

@@ -13,7 +13,7 @@ use super::forwards;
 use super::ipvs::ServerUsage;
 use super::pinned::{Slots, client_entry, connection_entry};
 use super::pool::{self, Key, Server};
-use crate::control::messages::Traffic;
+use crate::observe::status::Traffic;
 
 /// Connections and traffic, by server.
 #[derive(Default)]

@@ -19,8 +19,8 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::pool::Key;
 use super::segment::{self, ETHERNET, Segment, is_ipv4};
-use crate::kernel::addresses::socket_for;
 use crate::kernel::packet::PacketSocket;
+use crate::util::addresses::socket_for;
 use crate::util::random;
 
 /// Maximum socket buffer space used by a small frame, in bytes, including kernel overhead.

@@ -16,6 +16,7 @@ mod connections;
 mod example;
 pub mod forwards;
 mod handshake;
+mod initial_state;
 pub mod ipvs;
 pub mod neighbours;
 mod overflow;
@@ -29,3 +30,5 @@ pub mod virtual_services;
 pub mod worker;
 
 pub use onemac_director::{advice, changes, command, engine, pool};
+
+pub use self::initial_state::initial_state;

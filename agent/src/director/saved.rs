@@ -15,7 +15,7 @@ use super::changes::Changes;
 use super::forwards::{self, Hosts, Neighbours};
 use super::pool::{self, Key};
 use super::virtual_services::{self, VirtualService};
-use crate::storage::files::{self, boot_id};
+use crate::util::files::{self, boot_id};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedState {

@@ -15,13 +15,13 @@ use crate::config::secret::Secrets;
 use crate::config::setup;
 use crate::control::messages::Status;
 use crate::director::engine;
+use crate::director::initial_state;
 use crate::kernel::internal_interfaces::{self, ExternalNetwork};
 use crate::kernel::link::{Links, ServiceInterface};
-use crate::kernel::{
-    IPV6_MTU, addresses, conflict, describe_vip_conflict, ethtool, interface_modes, sysctl, trial,
-};
+use crate::kernel::{conflict, describe_vip_conflict, ethtool, interface_modes, sysctl, trial};
 use crate::observe::conditions::KernelFault;
 use crate::observe::warnings::Warnings;
+use crate::util::addresses::{self, IPV6_MTU};
 
 /// Checks the config file that the running agent was started with.
 pub async fn check_running_agent(report: &mut Report, status: &Status) {
@@ -290,7 +290,7 @@ impl Site<'_> {
         let zeros = || Secrets::parse(&"0".repeat(64));
         let secrets =
             Secrets::load(&setup::secret_path(self.file, self.config)).ok().or_else(|| zeros().ok())?;
-        let wanted = setup::initial_state(self.config, self.host, &secrets);
+        let wanted = initial_state(self.config, self.host, &secrets);
         Some(onemac_rules::DesiredState {
             interface: service.name.clone(),
             interface_mac: service.mac,

@@ -6,8 +6,8 @@ use nix::libc;
 
 use super::Report;
 use crate::config::secret::Secrets;
-use crate::config::setup;
 use crate::control::messages::Status;
+use crate::director::initial_state;
 use crate::kernel::trial::{self, Trial};
 use crate::kernel::{connection_reset, conntrack};
 use crate::util::container::{self, Environment};
@@ -76,7 +76,7 @@ pub fn check_kernel_features(report: &mut Report) {
     let config = onemac_config::parse("trial", TEXT);
     let secrets = Secrets::parse(&"0".repeat(64));
     if let (Ok(config), Ok(secrets)) = (config, secrets) {
-        let wanted = setup::initial_state(&config, &config.hosts[0], &secrets);
+        let wanted = initial_state(&config, &config.hosts[0], &secrets);
         report_trial(report, trial::run(wanted, Vec::<IpAddr>::new()));
     }
 }

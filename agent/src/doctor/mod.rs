@@ -226,7 +226,7 @@ pub async fn check_running_agent(run_dir: &Path) -> Result<Diagnosis> {
         )
     })?;
     report.vips.clone_from(&status.vips);
-    let drift = crate::observe::config_drift::note(run_dir, &status).await;
+    let drift = crate::control::config_drift::note(run_dir, &status).await;
     status.notes.extend(drift);
     cluster::check(&mut report, &status);
     machine::check(&mut report, Some(&status));

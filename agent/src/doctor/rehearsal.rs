@@ -11,7 +11,7 @@ use onemac_decisions::health::check_applies_to_host;
 use super::commands::{self, check_name, drop_in_advice};
 use super::unit::Unit;
 use super::{Report, Site};
-use crate::kernel::addresses;
+use crate::util::addresses;
 
 /// The time that systemd gets to start and stop a transient unit.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(20);

@@ -5,13 +5,14 @@ use std::net::IpAddr;
 
 use onemac_core::report::{Claims, Stamp};
 use onemac_core::slices::SliceSet;
+use onemac_decisions::commands::AdminCommand;
+use onemac_decisions::message::VERSION;
 use onemac_director::changes::Changes;
 use onemac_director::pinned::PinnedConnections;
 use onemac_director::shares::Share;
 use serde::{Deserialize, Serialize};
 
 use super::sealed::Sealed;
-use crate::control::messages::{AdminCommand, VERSION};
 
 /// A list of the connections that are open on the sending host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

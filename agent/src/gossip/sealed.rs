@@ -45,7 +45,7 @@ fn key(secret: &[u8; 32]) -> [u8; 32] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::messages::AdminCommand;
+    use onemac_decisions::commands::AdminCommand;
 
     #[test]
     fn only_the_same_secret_decrypts_an_unmodified_message() {

@@ -13,10 +13,11 @@ use nix::libc;
 use nix::net::if_::if_nametoindex;
 use onemac_rules::{DesiredState, MacAddr};
 
+use super::arp_budget;
 use super::discovery::{address_probe, announcement, parse_reply, with_router_flag};
 use super::packet::PacketSocket;
 use super::packet_filter::{ADVERTISEMENT, arp_or_icmpv6};
-use super::{addresses, arp_budget};
+use crate::util::addresses;
 use crate::util::error::{Failure, Result};
 
 /// Number of probes per address, and how long to wait for replies to each. A reply takes a fraction of a millisecond on

@@ -7,9 +7,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::control::messages::Conntrack;
 use crate::observe::conditions::codes::host::{CONNTRACK_FULL, RULES_SAVED_FOR_BOOT};
 use crate::observe::conditions::{ClientFault, KernelFault};
+use crate::observe::status::Conntrack;
 use crate::observe::warnings::Warnings;
 
 /// Interval between reads of the boot file, and the maximum number of bytes read from it.

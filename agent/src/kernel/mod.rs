@@ -5,7 +5,6 @@
 //! [`sysctl`] applies the settings. [`conflict`] probes the network for other machines that use the VIPs. A single
 //! function in `packet_path` both creates and repairs all of this.
 
-pub mod addresses;
 pub mod arp_budget;
 pub mod conflict;
 pub mod connection_reset;
@@ -57,7 +56,7 @@ use self::link::{Interface, Links, ServiceInterface};
 pub use self::netfilter::Leftover;
 use self::netfilter::{Committed, Netfilter, Shared};
 use self::packet_path::PacketPath;
-pub use self::packet_path::{IPV6_MTU, PathState};
+pub use self::packet_path::PathState;
 use self::return_path::ReturnPath;
 use self::reverse_path::ReversePath;
 pub use self::rtnl::host_prefix;

@@ -31,6 +31,7 @@ use crate::observe::conditions::codes::host::{INTERFACE_MISSING, IPV6_UNAVAILABL
 use crate::observe::conditions::codes::network::{DATA_PATH_DOWN, LRO_ENABLED};
 use crate::observe::conditions::{ClientFault, Ipv6Fault, KernelFault};
 use crate::observe::events::{Kind, NewEvent};
+use crate::util::addresses::IPV6_MTU;
 use crate::util::error::Result;
 
 /// Interval between full checks. Notifications alone are not enough, because the kernel sends none for sysctl changes
@@ -39,9 +40,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout for a check, after which the kernel's reply is considered lost.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Minimum MTU for IPv6, in bytes (RFC 8200, 5).
-pub const IPV6_MTU: u32 = 1280;
 
 /// The desired state of the packet path, and the interfaces it was last set up on.
 pub(super) struct PacketPath {

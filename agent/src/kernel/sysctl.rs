@@ -18,10 +18,10 @@ use super::{ethtool, interface_modes};
 use crate::config::instance;
 use crate::observe::conditions::KernelFault;
 use crate::observe::warnings::Warnings;
-use crate::storage::files;
-use crate::storage::files::Origin;
 use crate::util::container::WRITABLE_SYSCTLS;
 use crate::util::error::Result;
+use crate::util::files;
+use crate::util::files::Origin;
 use crate::util::priority::without_realtime;
 
 /// The original values of changed sysctls that outlive the agent. They are stored in the run directory so that `onemac

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::storage::files;
 use crate::util::clock;
+use crate::util::files;
 
 /// Log target for lines that carry an event's structured fields. These are meant only for the journal, so text logs
 /// disable this target.

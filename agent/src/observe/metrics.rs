@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use onemac_config::{Keyword, Role};
+use onemac_decisions::message::VERSION;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, text};
 use prometheus_client::metrics::MetricType;
@@ -14,7 +15,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-use crate::control::messages::{Backend, Status, Traffic, VERSION};
+use crate::observe::status::{Backend, Status, Traffic};
 
 /// Media type of [`text()`].
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -286,7 +287,7 @@ fn write(sample: MetricEncoder<'_>, kind: MetricType, value: f64) -> Result<(), 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::messages::example;
+    use crate::observe::status::example;
 
     #[test]
     fn documentation_lists_every_metric() {
@@ -304,7 +305,7 @@ mod tests {
     fn counter_names_are_consistent_and_labels_are_escaped() {
         let mut status = example();
         status.counters.leases_expired = 3;
-        let packets = crate::control::messages::Packets { accepted: 5, rejected: 15, relayed: 0 };
+        let packets = crate::observe::status::Packets { accepted: 5, rejected: 15, relayed: 0 };
         status.counters.packets = Some([("dns".into(), packets)].into());
         status.hosts[0].name = "a\"b".into();
         let text = text(Arc::new(status)).unwrap();

@@ -1,13 +1,12 @@
-//! Observability for operators: conditions and their messages, events, logs, metrics and the status page.
+//! Observability for operators: the status, conditions and their messages, events, logs and metrics.
 
 pub mod conditions;
-pub mod config_drift;
 pub mod events;
 pub mod journal;
 pub mod log;
 pub mod metrics;
-pub mod observers;
 pub mod overview;
+pub mod status;
 pub mod summary;
 pub mod traffic;
 pub mod warnings;

@@ -8,8 +8,8 @@ use onemac_config::{ClusterConfig, Mode};
 
 pub use self::verdict::{Level, Verdict};
 use crate::config::setup::DEFAULT_SERVICE;
-use crate::control::messages::{CheckState, Exclusion, Host, Service, Status};
 use crate::observe::conditions::codes::{Code, network};
+use crate::observe::status::{CheckState, Exclusion, Host, Service, Status};
 use crate::util::names::{format_age, join_with_and, pluralize};
 
 /// What a host is doing for a service. When a host has several roles, the first in this order describes it best.

@@ -4,8 +4,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::control::messages::{Status, Subject, Warning};
 use crate::observe::conditions::{Unhealthy, subject_state};
+use crate::observe::status::{Status, Subject, Warning};
 use crate::util::names::{join_abbreviated, natural_sort_key};
 
 /// Maximum length of a health check's error, in characters. A check command can print anything, but an ordinary error must fit,
@@ -195,8 +195,8 @@ fn brief(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::messages::{Problem, example};
     use crate::observe::conditions::{Condition, Failover};
+    use crate::observe::status::{Problem, example};
 
     fn unhealthy(service: &str, host: &str, reason: &str) -> Warning {
         let (service, host, reason) = (service.into(), host.into(), reason.into());

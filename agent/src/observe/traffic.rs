@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use onemac_rules::PacketCounts;
 
-use crate::control::messages::{Packets, Status};
+use crate::observe::status::{Packets, Status};
 
 /// Minimum interval over which a rate is measured.
 const SPAN: Duration = Duration::from_secs(2);

@@ -10,9 +10,9 @@ use std::time::Duration;
 use onemac_core::time::Time;
 use parking_lot::Mutex;
 
-use crate::control::messages::Warning;
 use crate::observe::conditions::{ClientFault, Condition, LocalFault, Slot, Text};
 use crate::observe::events::{Events, Kind, Level, NewEvent};
+use crate::observe::status::Warning;
 use crate::util::clock;
 
 /// The set of active warnings. Clones share the same set.

@@ -9,9 +9,9 @@ use super::record::Record;
 use crate::kernel::link::Links;
 use crate::kernel::sysctl;
 use crate::observe::warnings::Warnings;
-use crate::storage::files::Origin;
 use crate::storage::kernel_objects::create_directory;
 use crate::util::error::Result;
+use crate::util::files::Origin;
 
 const FILE: &str = "steps.json";
 

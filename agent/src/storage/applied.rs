@@ -9,7 +9,7 @@ use onemac_config::ClusterConfig;
 use onemac_decisions::refusal::Refusal;
 
 use crate::config::setup;
-use crate::storage::durable;
+use crate::util::durable;
 
 /// The config file before [`replace`].
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use onemac_core::node::Checkpoint;
 use onemac_core::view::ConfigId;
+use onemac_decisions::message::VERSION;
 use serde::{Deserialize, Serialize};
 
-use crate::control::messages::VERSION;
 use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::host::STATE_NOT_SAVED;
 use crate::observe::warnings::Warnings;
-use crate::storage::files;
 use crate::util::clock;
+use crate::util::files;
 
 /// Name of the checkpoint file.
 pub const FILE: &str = "life.json";

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::config::setup;
-use crate::storage::{durable, files};
+use crate::util::{durable, files};
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Contents {

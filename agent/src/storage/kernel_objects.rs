@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::storage::files::{self, Origin};
 use crate::util::error::Result;
+use crate::util::files::{self, Origin};
 
 /// Creates a subdirectory of the run directory for these records.
 pub fn create_directory(dir: &Path) -> Result<()> {

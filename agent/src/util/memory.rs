@@ -4,22 +4,17 @@ use nix::libc;
 use nix::sys::mman::{MlockAllFlags, mlockall};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit};
 
-use crate::observe::conditions::LocalFault;
-use crate::observe::conditions::codes::host::MEMORY_NOT_LOCKED;
-use crate::observe::warnings::Warnings;
 use crate::util::container::Environment;
 
 /// Locks all current and future memory.
 ///
 /// Current pages, most importantly the binary itself, are faulted in immediately. Future pages are locked on first use,
 /// since each thread's stack would otherwise take up two MiB.
-pub fn lock(warnings: &Warnings) {
+pub fn lock() -> Result<(), String> {
     let on_fault = MlockAllFlags::MCL_FUTURE | MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
     let lock = |flags| mlockall(flags).map_err(|error| format!("mlockall: {error}"));
-    let locked =
-        check_lock_allowed().and_then(|()| lock(MlockAllFlags::MCL_CURRENT)).and_then(|()| lock(on_fault));
-    let fault = |error| LocalFault::MemoryNotLocked { error, environment: Environment::detect() };
-    warnings.set(&MEMORY_NOT_LOCKED, locked.err().map(fault));
+
+    check_lock_allowed().and_then(|()| lock(MlockAllFlags::MCL_CURRENT)).and_then(|()| lock(on_fault))
 }
 
 /// Returns an error if this process is not allowed to lock all of its memory.

@@ -1,12 +1,15 @@
-//! Small helpers shared by all modules: errors, standard output, clocks, randomness and process settings.
+//! Small helpers shared by all modules: errors, standard output, files, addresses, clocks, randomness and process settings.
 
 #[macro_use]
 pub mod error;
 #[macro_use]
 pub mod stdout;
 
+pub mod addresses;
 pub mod clock;
 pub mod container;
+pub mod durable;
+pub mod files;
 pub mod memory;
 pub mod names;
 pub mod priority;

@@ -11,7 +11,7 @@ use super::admin;
 use super::inspect::query;
 use crate::config::setup;
 use crate::control::messages::{AdminCommand, CommandRequest, Status};
-use crate::daemon::run_files;
+use crate::storage::active_config;
 use crate::util::error::{Failure, Result};
 
 /// Maximum size of a configuration in bytes. It must fit in one datagram together with the headers.
@@ -45,7 +45,7 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
             if status.protocol.waits_for.len() > 1 { "at least one of " } else { "" }
         ));
     }
-    for line in run_files::active_config(run_dir).iter().flat_map(|before| describe(before, &config)) {
+    for line in active_config::load(run_dir).iter().flat_map(|before| describe(before, &config)) {
         println!("{line}");
     }
     let others = status.hosts.iter().filter(|host| host.alive && host.name != status.host);

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::config::secret::{Secret, Secrets};
-use crate::storage::durable;
+use crate::util::durable;
 use crate::util::error::Result;
 
 /// Generates a secret for a new cluster, and writes it to a new file or prints it.

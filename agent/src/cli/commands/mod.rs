@@ -34,6 +34,7 @@ use crate::config::secret::Secrets;
 use crate::config::setup;
 use crate::control::messages::AdminCommand;
 use crate::daemon::{self, Lock};
+use crate::director::initial_state;
 use crate::kernel;
 use crate::observe::metrics;
 use crate::observe::warnings::Warnings;
@@ -175,12 +176,12 @@ fn plan_of(file: &Path, host: Option<&str>, alive: Option<&[String]>) -> Result<
     let alive = setup::alive_hosts(&config, alive)?;
     let secrets = Secrets::load(&setup::secret_path(file, &config));
     let wanted = match secrets {
-        Ok(secrets) => setup::initial_state(&config, host, &secrets),
+        Ok(secrets) => initial_state(&config, host, &secrets),
         // A plan is only informational, so it must work without the secret. Only its hash seed depends on the secret.
         Err(why) => {
             eprintln!("note: {why}; the plan shows a placeholder hash seed");
             let zeros = Secrets::parse(&"0".repeat(64)).map_err(Failure::failed)?;
-            setup::initial_state(&config, host, &zeros)
+            initial_state(&config, host, &zeros)
         }
     };
     Ok(plan::plan(&config, host, alive, wanted))

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use self::plan::Plan;
 use super::progress::Progress;
 use super::{admin, inspect};
+use crate::control::config_drift;
 use crate::control::messages::{AdminCommand, CommandRequest, Host};
-use crate::observe::config_drift;
 use crate::util::error::Result;
 use crate::util::runtime::runtime;
 

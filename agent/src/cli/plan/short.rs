@@ -60,7 +60,7 @@ fn describe_interface(link: &Link) -> String {
 mod tests {
     use crate::cli::plan;
     use crate::config::secret::Secrets;
-    use crate::config::setup;
+    use crate::director::initial_state;
 
     #[test]
     fn short_plan_fits_on_one_screen() {
@@ -69,8 +69,7 @@ mod tests {
         let host = &config.hosts[0];
         let secrets = Secrets::parse(&"0".repeat(64)).unwrap();
         let alive = config.hosts.iter().map(|host| host.name.clone()).collect();
-        let text =
-            plan::plan(&config, host, alive, setup::initial_state(&config, host, &secrets)).to_short_text();
+        let text = plan::plan(&config, host, alive, initial_state(&config, host, &secrets)).to_short_text();
         assert!(text.lines().count() < 24, "{text}");
         for words in [
             "default 256, dns 256, web 256 (out of 1024)",

@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Driver;
 use crate::config::setup;
 use crate::control::server::{ControlRequest, ReplySender};
+use crate::director::initial_state;
 use crate::util::clock;
 use crate::util::error::Result;
 
@@ -119,7 +120,7 @@ impl Driver {
 
     fn install(&mut self, new: Box<ActiveConfig>) {
         let Some(sources) = new.sources.clone() else { return self.adopt(*new) };
-        let wanted = setup::initial_state(&new.config, &new.host, &self.context.secrets);
+        let wanted = initial_state(&new.config, &new.host, &self.context.secrets);
         let hosts = new.config.hosts.iter().map(|host| host.gossip.ip());
         self.kernel.set_external_addresses(wanted.vips.clone(), hosts.collect());
         if self.has_rules_for(&new.config, &wanted) {

@@ -9,8 +9,9 @@ use super::Driver;
 use crate::config::secret::Secrets;
 use crate::config::setup;
 use crate::daemon::{restart, run_files, secrets};
-use crate::kernel::{PathState, addresses};
+use crate::kernel::PathState;
 use crate::observe::conditions::codes::service::IPVS_UPDATE_FAILED;
+use crate::util::addresses;
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
 

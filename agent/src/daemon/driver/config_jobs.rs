@@ -19,7 +19,7 @@ use crate::config::secret::Secrets;
 use crate::config::setup;
 use crate::control::server::ReplySender;
 use crate::storage::applied::{self, Previous};
-use crate::storage::durable;
+use crate::util::durable;
 use crate::util::error::{Failure, Result};
 
 /// Maximum number of jobs that wait for the disk.

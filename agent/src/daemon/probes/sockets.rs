@@ -16,10 +16,10 @@ use socket2::{Domain, Socket, Type};
 use super::version_of;
 use crate::config::secret::Key;
 use crate::gossip::probe;
-use crate::kernel::addresses;
 use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::host::PROBE_PORT_IN_USE;
 use crate::observe::warnings::Warnings;
+use crate::util::addresses;
 
 /// Delay before retrying after a socket could not be opened.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

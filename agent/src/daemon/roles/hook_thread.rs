@@ -13,8 +13,8 @@ use onemac_checks::{drop_realtime_priority, run_role_hook};
 use onemac_config::{Keyword, Role};
 use onemac_decisions::roles::Transition;
 
-use crate::storage::files;
 use crate::util::error::Result;
+use crate::util::files;
 use crate::util::runtime::{runtime, thread};
 
 const FILE: &str = "roles.json";

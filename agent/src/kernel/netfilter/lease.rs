@@ -242,7 +242,7 @@ impl LeaseThread {
 /// Signals to the rules for local clients that the agent is alive, by sending a host-local packet with a special
 /// priority.
 fn signal_alive(vip: IpAddr) -> io::Result<()> {
-    let socket = crate::kernel::addresses::socket_for(vip)?;
+    let socket = crate::util::addresses::socket_for(vip)?;
     setsockopt(&socket, sockopt::Priority, &LOCAL_PRIORITY.cast_signed())?;
     socket.send_to(&[], (vip, DISCARD)).map(drop)
 }

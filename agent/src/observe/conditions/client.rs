@@ -16,7 +16,7 @@ use super::firewall::FirewallFault;
 use super::probe::relay;
 use super::text::Text;
 use crate::config::instance::describe_owner;
-use crate::kernel::IPV6_MTU;
+use crate::util::addresses::IPV6_MTU;
 
 const LOSS_CAUSES: &str =
     "the cable, the switch port (including its MTU) and the NIC error counters (`ip -s link`)";

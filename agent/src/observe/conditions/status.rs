@@ -1,7 +1,7 @@
 //! Converts conditions to the problems and warnings of the status.
 
 use super::{ClientFault, Condition, Severity, Text};
-use crate::control::messages::{Problem, Subject, Warning};
+use crate::observe::status::{Problem, Subject, Warning};
 
 impl Condition {
     /// Returns the affected host, service or real server, for conditions that can apply to several of them at once.

@@ -5,7 +5,7 @@ use onemac_decisions::health::{AWAITING_PREEMPT_DELAY, HELD_DOWN, NOT_YET_CHECKE
 use serde_json::{Value, json};
 
 use super::*;
-use crate::control::messages::Warning;
+use crate::observe::status::Warning;
 
 /// Returns the machine-readable fields of a condition, as `onemac status --json` prints them.
 fn fields(condition: Condition) -> Value {

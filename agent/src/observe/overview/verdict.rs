@@ -4,8 +4,8 @@ use std::fmt;
 
 use super::{Role, Standing, active_hosts, group_by, host_role, main_services, sees_no_active_host};
 use crate::config::setup::DEFAULT_SERVICE;
-use crate::control::messages::{CheckState, Host, Service, Status, Warning};
 use crate::observe::conditions::codes::{Code, cluster, config, host, network, service};
+use crate::observe::status::{CheckState, Host, Service, Status, Warning};
 use crate::util::names::join_with_and;
 
 /// Warnings that, unless they are urgent, leave the clients of the active hosts alone. Any other warning casts doubt on

@@ -19,8 +19,8 @@ use super::doctor;
 use crate::config::instance::names;
 use crate::config::secret::{Secret, Secrets};
 use crate::config::setup;
-use crate::storage::durable;
 use crate::util::container;
+use crate::util::durable;
 use crate::util::error::Result;
 use crate::util::names::wrap_words;
 

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use onemac_config::is_agent_interface;
 
 use super::settings::Member;
-use crate::kernel::addresses;
+use crate::util::addresses;
 use crate::util::error::Result;
 
 /// An address of this machine, with its prefix length.

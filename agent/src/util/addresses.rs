@@ -5,6 +5,9 @@ use std::net::{IpAddr, UdpSocket};
 
 use nix::sys::socket::SockaddrStorage;
 
+/// Minimum MTU for IPv6, in bytes (RFC 8200, 5).
+pub const IPV6_MTU: u32 = 1280;
+
 pub fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
     let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
     v4.or(address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip())))

@@ -10,8 +10,8 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::control::client;
-use crate::control::messages::Status;
 use crate::observe::events::Event;
+use crate::observe::status::Status;
 use crate::observe::traffic::{Counters, Rates, Traffic};
 
 /// How long a cached response stays valid.

@@ -10,8 +10,8 @@ use onemac_decisions::configs::{describe, needs_restart};
 use crate::config::setup;
 use crate::control::client;
 use crate::control::messages::{Status, Warning};
-use crate::daemon::run_files;
 use crate::observe::conditions::{Condition, FileChange};
+use crate::storage::active_config;
 use crate::util::error::Result;
 
 /// Returns the configuration of the agent that uses this run directory.
@@ -20,7 +20,7 @@ pub async fn active_config(run_dir: &Path) -> Result<ClusterConfig> {
         Ok(text) => onemac_config::parse("the active configuration", &text)
             .map_err(|why| failed!("{why}\nThe agent may run a newer release than this binary.")),
         // Agents up to release 0.3.0 only leave a copy in the run directory.
-        Err(error) => run_files::active_config(run_dir).ok_or_else(|| {
+        Err(error) => active_config::load(run_dir).ok_or_else(|| {
             failed!("cannot get the active configuration from the agent; if you have upgraded, run `onemac restart`. {error}")
         }),
     }

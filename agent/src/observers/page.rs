@@ -7,9 +7,9 @@
 use std::f64::consts::TAU;
 use std::fmt::{self, Display, Formatter, Write};
 
-use crate::control::messages::{CheckState, Host, Service, Status};
 use crate::observe::events::{Event, Level};
 use crate::observe::overview::{self, Role, Standing, Verdict};
+use crate::observe::status::{CheckState, Host, Service, Status};
 use crate::observe::summary::{WarningGroup, group_warnings, with_code};
 use crate::observe::traffic::Rates;
 use crate::util::names::{format_age, join_abbreviated};
@@ -306,8 +306,8 @@ fn subject(event: &Event) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::messages::{Warning, example};
     use crate::observe::events::{Events, Kind, NewEvent};
+    use crate::observe::status::{Warning, example};
 
     #[test]
     fn untrusted_text_is_escaped() {
