@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::messages::{CheckState, Service, ServiceEligibility, Status};
+use super::messages::{CheckState, Service, ServiceEligibility, State, Status};
 use crate::util::error::Result;
 use crate::util::names::join_abbreviated;
 
@@ -58,7 +58,7 @@ fn verdict(status: &Status, service: Option<&str>, errors: Errors) -> std::resul
     let selected = || status.services.iter().filter(|s| service.is_none_or(|name| s.name == name));
     let served: Vec<&Service> = selected().filter(|s| s.owned > 0).collect();
     let what = service.unwrap_or("anything");
-    if status.state != "serving" && status.state != "draining" {
+    if status.state != State::Serving && status.state != State::Draining {
         return Err(format!("{host} does not serve {what}: it is {}", status.state));
     }
     if status.lease_ms == 0 {

@@ -6,7 +6,7 @@ mod standing;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use onemac_config::{Keyword, Mode};
+use onemac_config::Mode;
 use onemac_core::node::{HostStatus, ServiceStatus, Status as CoreStatus};
 use onemac_core::report::{Claims, HostState, RemainingConnections};
 use onemac_core::slices::SliceSet;
@@ -29,7 +29,8 @@ use super::{protocol, secrets};
 use crate::config::secret::SecretId;
 use crate::config::setup;
 use crate::control::messages::{
-    Counters, Host, MovingSlice, Owner, Problem, Service, Slice, Slices, StagedConfig, Status, View, Warning,
+    Counters, Host, MovingSlice, Owner, Problem, Service, Slice, Slices, StagedConfig, State, Status, View,
+    Warning,
 };
 use crate::director::engine;
 use crate::director::updates::Servers;
@@ -107,7 +108,7 @@ impl Snapshot<'_> {
         Status {
             cluster: context.config.cluster.clone(),
             host: context.host.name.clone(),
-            state: state_name(core.state),
+            state: core.state.into(),
             view: View { id: core.view.map(|id| id.to_string()), agreed: core.agreed, disagreed_ms },
             lease_ms,
             expiry_ms: setup::timing(&context.config).expiry().as_millis() as u64,
@@ -145,12 +146,12 @@ impl Snapshot<'_> {
         self.probes.problems(core, self.agent).into_iter().chain(resolution).map(Into::into).collect()
     }
 
-    fn state_of(&self, h: &HostStatus) -> String {
+    fn state_of(&self, h: &HostStatus) -> State {
         match h.report.state {
-            _ if h.heard_ms.is_none() => "unknown".into(),
-            HostState::Left => "left".into(),
-            _ if !h.alive => "gone".into(),
-            state => state_name(state),
+            _ if h.heard_ms.is_none() => State::Unknown,
+            HostState::Left => State::Left,
+            _ if !h.alive => State::Down,
+            state => state.into(),
         }
     }
 
@@ -196,7 +197,7 @@ impl Snapshot<'_> {
         let Servers { listed, deviations, last_resort, traffic, per_second, .. } = servers;
         Service {
             name: s.name.clone(),
-            mode: self.mode(&s.name).into(),
+            mode: written.map_or(Mode::Shared, |service| service.mode).into(),
             ports: written.map(standing::ports).unwrap_or_default(),
             checked_ports: written.map(standing::checked_ports).unwrap_or_default(),
             vips: written.map(|service| service.vips.clone()).unwrap_or_default(),
@@ -223,11 +224,6 @@ impl Snapshot<'_> {
             traffic,
             per_second,
         }
-    }
-
-    fn mode(&self, service: &str) -> &'static str {
-        let written = self.context.config.service(service);
-        written.map_or(Mode::Shared, |s| s.mode).as_str()
     }
 
     /// Returns the slices that have been handed over, with their remaining connections.
@@ -263,7 +259,7 @@ impl Snapshot<'_> {
             }
             (None, HostState::Serving) => Shares::current(self.agent).describe(),
             (None, HostState::Draining) => format!("drained, {}", Shares::current(self.agent).describe()),
-            (None, state) => state_name(state),
+            (None, state) => State::from(state).to_string(),
         };
         format!("{activity}; {alive} of {} hosts up", status.hosts.len())
     }
@@ -310,8 +306,4 @@ fn names(ids: &[SecretId]) -> Vec<String> {
 /// Formats the first four bytes of a configuration ID, which is short enough to compare over the phone.
 fn short_id(id: ConfigId) -> String {
     id.0[..4].iter().map(|b| format!("{b:02x}")).collect()
-}
-
-fn state_name(state: HostState) -> String {
-    format!("{state:?}").to_lowercase()
 }

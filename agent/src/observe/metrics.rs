@@ -15,7 +15,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-use crate::observe::status::{Backend, Status, Traffic};
+use crate::observe::status::{Backend, ServiceMode, State, Status, Traffic};
 
 /// Media type of [`text()`].
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -41,7 +41,7 @@ const METRICS: &[Metric] = &[
     }),
     metric("onemac_start_time_seconds", "Start time of the agent process, in seconds since the Unix epoch", |s| plain(s.counters.started_s)),
     metric("onemac_state", "State of this host: 1 for the current state, 0 for the others", |s| {
-        each(["joining", "serving", "draining", "leaving", "left"], |state| ([("state", state.to_owned())], f64::from(s.state == state)))
+        each(State::LOCAL, |state| ([("state", state.to_string())], f64::from(s.state == state)))
     }),
     metric("onemac_lease_remaining_seconds", "Time until the lease expires and the kernel stops accepting VIP traffic, unless it is renewed", |s| plain_f(s.lease_ms as f64 / 1000.0)),
     metric("onemac_lease_lapses_total", "Number of times the lease expired while the agent was running", |s| plain(s.counters.leases_expired)),
@@ -77,7 +77,7 @@ const METRICS: &[Metric] = &[
         }))
     }),
     metric("onemac_service_slices", "Total number of slices of a service across the cluster; absent if the service is off", |s| {
-        each(s.services.iter().filter(|v| v.mode != "off"), |v| ([("service", v.name.clone())], f64::from(s.slices)))
+        each(s.services.iter().filter(|v| v.mode != ServiceMode::Off), |v| ([("service", v.name.clone())], f64::from(s.slices)))
     }),
     metric("onemac_service_role", "Role of this host in a service with `mode: single`: 1 for the current role, 0 for the others", |s| {
         all(s.services.iter().filter(|v| v.role.is_some()), |v| each(Role::ALL, |role| {

@@ -9,7 +9,7 @@ use onemac_config::{ClusterConfig, Mode};
 pub use self::verdict::{Level, Verdict};
 use crate::config::setup::DEFAULT_SERVICE;
 use crate::observe::conditions::codes::{Code, network};
-use crate::observe::status::{CheckState, Exclusion, Host, Service, Status};
+use crate::observe::status::{CheckState, Exclusion, Host, Service, ServiceMode, State, Status};
 use crate::util::names::{format_age, join_with_and, pluralize};
 
 /// What a host is doing for a service. When a host has several roles, the first in this order describes it best.
@@ -77,7 +77,8 @@ impl Standing {
     pub fn of(status: &Status, service: &Service, host: &Host) -> Option<Self> {
         let state = host.services.get(&service.name);
         let excluded = state.and_then(|state| state.excluded);
-        if service.mode == "off" || matches!(excluded, Some(Exclusion::NotListed | Exclusion::Off)) {
+        if service.mode == ServiceMode::Off || matches!(excluded, Some(Exclusion::NotListed | Exclusion::Off))
+        {
             return None;
         }
         // An older agent does not say whether a healthy service has a check.
@@ -96,7 +97,7 @@ impl Standing {
             (_, Some(Exclusion::LinkedService), _) => Role::OutOfService,
             (_, Some(Exclusion::HeldDown), _) => Role::HeldDown,
             (.., CheckState::Pending) => Role::Joining,
-            _ if service.mode == "single" => Role::Standby,
+            _ if service.mode == ServiceMode::Single => Role::Standby,
             _ => Role::Active,
         };
         let needs_reason = match excluded {
@@ -135,16 +136,16 @@ impl Standing {
 fn presence(status: &Status, host: &Host) -> Option<Role> {
     let is_local_fault =
         |code: &Code| host.name == status.host && status.warnings.iter().any(|it| it.code == code.id);
-    match host.state.as_str() {
-        "gone" if host.heard_ms.is_some_and(|ms| ms < status.expiry_ms) => Some(Role::Isolated),
-        "gone" if sees_no_active_host(status) => Some(Role::Unreachable),
-        "gone" => Some(Role::Down),
-        "unknown" => Some(Role::NeverSeen),
-        "left" => Some(Role::Stopped),
-        "leaving" => Some(Role::Leaving),
-        "joining" if is_local_fault(&network::NO_CARRIER) => Some(Role::NoCarrier),
-        "joining" if is_local_fault(&network::NOTHING_RECEIVED) => Some(Role::Isolated),
-        "joining" => Some(Role::Joining),
+    match host.state {
+        State::Down if host.heard_ms.is_some_and(|ms| ms < status.expiry_ms) => Some(Role::Isolated),
+        State::Down if sees_no_active_host(status) => Some(Role::Unreachable),
+        State::Down => Some(Role::Down),
+        State::Unknown => Some(Role::NeverSeen),
+        State::Left => Some(Role::Stopped),
+        State::Leaving => Some(Role::Leaving),
+        State::Joining if is_local_fault(&network::NO_CARRIER) => Some(Role::NoCarrier),
+        State::Joining if is_local_fault(&network::NOTHING_RECEIVED) => Some(Role::Isolated),
+        State::Joining => Some(Role::Joining),
         _ => None,
     }
 }
@@ -152,7 +153,7 @@ fn presence(status: &Status, host: &Host) -> Option<Role> {
 /// Returns whether the local host is outside the cluster and knows of no host that serves. It then cannot tell whether a
 /// silent host has failed.
 fn sees_no_active_host(status: &Status) -> bool {
-    status.state == "joining"
+    status.state == State::Joining
         && status.services.iter().all(|service| active_hosts(status, service).is_empty())
 }
 
@@ -164,7 +165,7 @@ pub fn host_role(status: &Status, host: &Host) -> Role {
 
 /// Returns the services that are meant to have clients.
 pub fn main_services(status: &Status) -> impl Iterator<Item = &Service> {
-    status.services.iter().filter(|service| service.mode != "off" && !service.incidental)
+    status.services.iter().filter(|service| service.mode != ServiceMode::Off && !service.incidental)
 }
 
 /// Returns the names of the hosts that accept new clients of a service.
@@ -218,17 +219,17 @@ pub fn group_by<K: PartialEq, V>(pairs: impl IntoIterator<Item = (K, V)>) -> Vec
 /// scripts control BGP announcements with it.
 pub fn local_activity(status: &Status) -> String {
     let me = status.hosts.iter().find(|host| host.name == status.host);
-    let Some(me) = me.filter(|_| status.state == "serving") else {
-        return match status.state.as_str() {
-            "draining" => "drained".into(),
-            "joining" => {
+    let Some(me) = me.filter(|_| status.state == State::Serving) else {
+        return match status.state {
+            State::Draining => "drained".into(),
+            State::Joining => {
                 format!(
                     "not serving clients ({})",
                     me.and_then(|me| presence(status, me)).unwrap_or(Role::Joining)
                 )
             }
-            "serving" => "serving (removed from the configuration)".into(),
-            state => state.into(),
+            State::Serving => "serving (removed from the configuration)".into(),
+            state => state.to_string(),
         };
     };
     let standings =
@@ -236,7 +237,9 @@ pub fn local_activity(status: &Status) -> String {
     let (mut active, mut standby) = (Vec::new(), Vec::new());
     for (service, standing) in standings {
         match standing.role {
-            Role::Active => active.push(((service.mode == "single", standing.percent), &*service.name)),
+            Role::Active => {
+                active.push(((service.mode == ServiceMode::Single, standing.percent), &*service.name))
+            }
             Role::Standby => standby.push(&*service.name),
             _ => {}
         }

@@ -5,9 +5,11 @@
 
 mod fault;
 mod standing;
+mod state;
 
 pub use self::fault::{Problem, Subject, Warning};
 pub use self::standing::{CheckState, Exclusion};
+pub use self::state::{ServiceMode, State};
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -51,8 +53,8 @@ impl Status {
 pub struct Status {
     pub cluster: String,
     pub host: String,
-    /// State of the host: `joining`, `serving`, `draining`, `leaving` or `left`.
-    pub state: String,
+    /// One of [`State::LOCAL`].
+    pub state: State,
     /// The view that this host is currently using.
     pub view: View,
     /// How long the kernel would keep accepting traffic if the agent crashed now.
@@ -244,8 +246,7 @@ pub struct View {
 #[serde(default)]
 pub struct Host {
     pub name: String,
-    /// One of the states in [`Status::state`], or `gone` (silent for longer than its lease) or `unknown` (never seen).
-    pub state: String,
+    pub state: State,
     /// Whether a message from the host has arrived within the expiry time.
     pub alive: bool,
     pub weight: u8,
@@ -317,8 +318,7 @@ pub struct ServiceEligibility {
 #[serde(default)]
 pub struct Service {
     pub name: String,
-    /// Mode of the service: `shared`, `single` or `off`.
-    pub mode: String,
+    pub mode: ServiceMode,
     /// The service's ports and protocols, such as `80/tcp` or `esp`. Empty for `default`.
     pub ports: Vec<String>,
     /// The ports that the health checks test, if they leave some of the service's ports untested.

@@ -9,7 +9,7 @@ use std::fmt::{self, Display, Formatter, Write};
 
 use crate::observe::events::{Event, Level};
 use crate::observe::overview::{self, Role, Standing, Verdict};
-use crate::observe::status::{CheckState, Host, Service, Status};
+use crate::observe::status::{CheckState, Host, Service, ServiceMode, Status};
 use crate::observe::summary::{WarningGroup, group_warnings, with_code};
 use crate::observe::traffic::Rates;
 use crate::util::names::{format_age, join_abbreviated};
@@ -168,8 +168,8 @@ fn ring(s: &Status, service: &Service) -> String {
         from += slices;
     }
     if from < all {
-        shares.push(match &*service.mode {
-            "off" => "off".into(),
+        shares.push(match service.mode {
+            ServiceMode::Off => "off".into(),
             _ => format!("not served {:.0} %", (all - from) * 100.0 / all),
         });
     }
@@ -238,7 +238,7 @@ fn row(s: &Status, i: usize, h: &Host) -> String {
     format!(
         r#"<tr class="{}"><th scope="row"><i class="c{}"></i>{}<td>{mark} {}<td>{heard}<td><meter max="100" value="{share:.1}">{share:.0} %</meter> {share:.1} %<td>{}
 "#,
-        Text(&h.state),
+        h.state,
         i % COLOURS,
         Text(&h.name),
         role,
@@ -324,7 +324,6 @@ mod tests {
         status.services[0].ports = vec![evil.into()];
         for host in &mut status.hosts {
             host.name = evil.into();
-            host.state = evil.into();
             host.slices = [(evil.into(), 512)].into();
             for standing in host.services.values_mut() {
                 standing.why = Some(evil.into());

@@ -10,8 +10,8 @@ use onemac_core::slices::SliceSet;
 use super::Snapshot;
 use super::problems::excluded;
 use crate::config::setup;
-use crate::control::messages::{CheckState, Exclusion, ServiceEligibility};
-use crate::observe::conditions::{Unhealthy, host_state};
+use crate::control::messages::{CheckState, Exclusion, ServiceEligibility, State};
+use crate::observe::conditions::Unhealthy;
 
 /// Returns the ports and protocols of a service, such as `80/tcp`.
 pub fn ports(service: &Service) -> Vec<String> {
@@ -110,14 +110,14 @@ impl Snapshot<'_> {
     }
 
     fn absence_reason(&self, host: &HostStatus) -> String {
-        match self.state_of(host).as_str() {
-            "left" => "the host has left the cluster".into(),
-            "unknown" => "no heartbeat has been received from the host yet".into(),
+        match self.state_of(host) {
+            State::Left => "the host has left the cluster".into(),
+            State::Unknown => "no heartbeat has been received from the host yet".into(),
             _ if host.alive && host.report.config != self.agent.config() => {
                 "the host has a different configuration".into()
             }
-            "serving" | "draining" => "the host is not a member of the cluster yet".into(),
-            state => format!("the host is {}", host_state(state)),
+            State::Serving | State::Draining => "the host is not a member of the cluster yet".into(),
+            state => format!("the host is {state}"),
         }
     }
 

@@ -46,7 +46,7 @@ pub use self::probe::relay::switch_to_relay_mode;
 pub use self::rotation::RotationStage;
 pub use self::server::ServerFault;
 pub use self::slot::Slot;
-pub use self::text::{Text, host_state, subject_state};
+pub use self::text::{Text, subject_state};
 use crate::config::secret::SecretId;
 
 /// A problem with the cluster or with this host.

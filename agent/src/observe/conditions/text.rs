@@ -225,17 +225,13 @@ impl fmt::Display for Excluded {
     }
 }
 
-/// Returns the display name of a host's `state` in the status.
-pub fn host_state(state: &str) -> &str {
-    if state == "gone" { "down" } else { state }
-}
-
 /// Returns the display name of `about.state` in the status.
 pub fn subject_state(state: &str) -> &str {
     match state {
         "ill" => "unhealthy",
         "served by no host" => "not served by any host",
-        state => host_state(state),
+        "gone" => "down",
+        state => state,
     }
 }
 

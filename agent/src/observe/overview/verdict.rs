@@ -5,7 +5,7 @@ use std::fmt;
 use super::{Role, Standing, active_hosts, group_by, host_role, main_services, sees_no_active_host};
 use crate::config::setup::DEFAULT_SERVICE;
 use crate::observe::conditions::codes::{Code, cluster, config, host, network, service};
-use crate::observe::status::{CheckState, Host, Service, Status, Warning};
+use crate::observe::status::{CheckState, Host, Service, State, Status, Warning};
 use crate::util::names::join_with_and;
 
 /// Warnings that, unless they are urgent, leave the clients of the active hosts alone. Any other warning casts doubt on
@@ -73,7 +73,7 @@ impl Verdict {
 }
 
 fn cut_off(status: &Status) -> Option<(Level, String)> {
-    let is_unseen = |host: &&Host| !host.alive && host.state != "left";
+    let is_unseen = |host: &&Host| !host.alive && host.state != State::Left;
     let unseen: Vec<&str> = status.hosts.iter().filter(is_unseen).map(|host| host.name.as_str()).collect();
     (sees_no_active_host(status) && !unseen.is_empty()).then(|| {
         let (me, unseen) = (&status.host, join_with_and(&unseen));

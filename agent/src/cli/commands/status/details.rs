@@ -1,7 +1,6 @@
 //! The part of the status that only `--verbose` shows: the protocol's state and the kernel's counters.
 
-use crate::control::messages::{Host, Status, format_slice_count};
-use crate::observe::conditions::host_state;
+use crate::control::messages::{Host, State, Status, format_slice_count};
 
 pub fn lines(status: &Status) -> Vec<String> {
     let membership = match (&status.view.id, status.view.agreed) {
@@ -17,7 +16,8 @@ pub fn lines(status: &Status) -> Vec<String> {
         format!("membership: {membership}"),
         format!("lease: valid for another {} ms", status.lease_ms),
     ]);
-    let moving = status.services.iter().filter(|service| service.unsettled > 0 && status.state != "joining");
+    let moving =
+        status.services.iter().filter(|service| service.unsettled > 0 && status.state != State::Joining);
     lines.extend(moving.map(|it| format!("handover: {} of {}", format_slice_count(it.unsettled), it.name)));
     lines.extend(
         status
@@ -40,7 +40,7 @@ fn host_table(status: &Status) -> Vec<String> {
         format!(
             "  {:width$}  {:8}  {:>6}  {:>9}  {}",
             host.name,
-            host_state(&host.state),
+            host.state,
             host.weight,
             format_last_seen(host, &status.host),
             slices.join(", ")

@@ -2,7 +2,7 @@
 
 use crate::cli::commands::backend_table;
 use crate::config::setup::DEFAULT_SERVICE;
-use crate::control::messages::{Service, Status};
+use crate::control::messages::{Service, ServiceMode, Status};
 use crate::observe::overview::{Standing, active_hosts, group_by, main_services};
 use crate::util::names::{join_abbreviated, join_with_and};
 
@@ -43,7 +43,7 @@ pub fn lines(status: &Status, verbose: bool) -> Vec<String> {
 }
 
 fn heading(status: &Status, services: &[&Service]) -> String {
-    let mode = if services[0].mode == "single" { "active/standby" } else { "active/active" };
+    let mode = if services[0].mode == ServiceMode::Single { "active/standby" } else { "active/active" };
     let describe = |service: &&Service| {
         let vips: Vec<String> = service.vips.iter().map(ToString::to_string).collect();
         let vips = if vips.is_empty() { String::new() } else { format!(" on {}", join_abbreviated(&vips)) };
@@ -94,9 +94,10 @@ fn rows(status: &Status, service: &Service, verbose: bool) -> Vec<Row> {
 
 /// Says where the traffic goes that the tables do not cover.
 fn remaining_traffic(status: &Status) -> Vec<String> {
-    let off: Vec<&String> = status.services.iter().filter(|it| it.mode == "off").map(|it| &it.name).collect();
+    let off: Vec<&String> =
+        status.services.iter().filter(|it| it.mode == ServiceMode::Off).map(|it| &it.name).collect();
     let off = (!off.is_empty()).then(|| format!("Disabled with `mode: off`: {}.", join_with_and(&off)));
-    let rest = status.services.iter().find(|service| service.incidental && service.mode != "off");
+    let rest = status.services.iter().find(|service| service.incidental && service.mode != ServiceMode::Off);
     let rest = rest.map(|service| active_hosts(status, service)).filter(|hosts| !hosts.is_empty());
     let rest = rest.map(|hosts| {
         format!("Ping and all other ports go to {}, without a health check.", join_with_and(&hosts))

@@ -3,7 +3,7 @@
 use onemac_core::node::HoldReason;
 
 use super::*;
-use crate::control::messages::{CheckState, Exclusion, Host, Service, example};
+use crate::control::messages::{CheckState, Exclusion, Host, Service, ServiceMode, State, example};
 use crate::observe::conditions::{ClientFault, Condition, Failover, HoldContext, ProbeFault};
 
 /// Returns the status of hosts a and b, which share `dns` and an incidental `default`.
@@ -26,11 +26,10 @@ fn exclude(status: &mut Status, host: usize, why: Exclusion, check: CheckState) 
     (standing.excluded, standing.check) = (Some(why), Some(check));
 }
 
-fn lose_b(status: &mut Status, state: &str) {
+fn lose_b(status: &mut Status, state: State) {
     exclude(status, 1, Exclusion::Absent, CheckState::Passing);
-    let heard_ms = (state != "unknown").then_some(9000);
-    status.hosts[1] =
-        Host { state: state.into(), alive: false, heard_ms, slices: [].into(), ..status.hosts[1].clone() };
+    let heard_ms = (state != State::Unknown).then_some(9000);
+    status.hosts[1] = Host { state, alive: false, heard_ms, slices: [].into(), ..status.hosts[1].clone() };
 }
 
 fn unhealthy(service: &str, host: &str, reason: &str, failover: Failover) -> Warning {
@@ -82,7 +81,7 @@ fn verdict_names_the_hosts_and_the_cause() {
         status.warnings.push(unhealthy("dns", "b", "refused", Failover::Moved));
     };
     assert_eq!(verdict(failed_check), "WARNING: clients are served by a; dns is unhealthy on b");
-    assert_eq!(verdict(|status| lose_b(status, "left")), "OK: clients are served by a; b is stopped");
+    assert_eq!(verdict(|status| lose_b(status, State::Left)), "OK: clients are served by a; b is stopped");
     let drain = |status: &mut Status| {
         exclude(status, 1, Exclusion::Drained, CheckState::Passing);
         status.hosts[1].drained = vec!["dns".into()];
@@ -96,7 +95,7 @@ fn verdict_claims_service_only_with_evidence() {
     let unproven: [(Change, &str); 8] = [
         (|s| set_checks(s, CheckState::Unchecked), "OK: clients go to a and b (no health check)"),
         (
-            |s| lose_b(s, "unknown"),
+            |s| lose_b(s, State::Unknown),
             "clients should reach a, but that is untested until a second host runs; b was never seen",
         ),
         (|s| set_checks(s, CheckState::Failing), "CRITICAL: no healthy host is serving dns"),
@@ -118,8 +117,8 @@ fn verdict_claims_service_only_with_evidence() {
 #[test]
 fn isolated_host_does_not_claim_an_outage() {
     let isolate = |status: &mut Status| {
-        lose_b(status, "gone");
-        status.state = "joining".into();
+        lose_b(status, State::Down);
+        status.state = State::Joining;
         status.hosts[0].slices.clear();
     };
     assert!(verdict(isolate).starts_with("UNKNOWN: a is not serving"), "{}", verdict(isolate));
@@ -128,10 +127,10 @@ fn isolated_host_does_not_claim_an_outage() {
 #[test]
 fn host_without_carrier_says_so_and_does_not_call_its_peer_down() {
     let mut status = healthy();
-    lose_b(&mut status, "gone");
+    lose_b(&mut status, State::Down);
     assert!(text(&status, None, false).contains("  b              down "));
 
-    (status.state, status.hosts[0].state) = ("joining".into(), "joining".into());
+    (status.state, status.hosts[0].state) = (State::Joining, State::Joining);
     status.hosts[0].slices.clear();
     let context = HoldContext { no_carrier: true, ..HoldContext::default() };
     status.warnings.push(Condition::Held { reason: HoldReason::NoLink, context, outage: true }.into());
@@ -176,7 +175,7 @@ fn heading_says_which_ports_are_checked() {
 #[test]
 fn standby_is_called_a_standby() {
     let mut status = healthy();
-    status.services[0].mode = "single".into();
+    status.services[0].mode = ServiceMode::Single;
     exclude(&mut status, 0, Exclusion::Standby, CheckState::Passing);
     let text = text(&status, None, false);
     for line in [
@@ -192,10 +191,10 @@ fn standby_is_called_a_standby() {
 /// The guide to ECMP announces a route while a line matches `^host +[^ ]+ +serving `.
 #[test]
 fn exactly_one_line_starts_with_host() {
-    for state in ["joining", "serving", "draining", "leaving", "left"] {
+    for state in State::LOCAL {
         let mut status = healthy();
         exclude(&mut status, 0, Exclusion::Check, CheckState::Failing);
-        (status.state, status.hosts[0].state) = (state.into(), state.into());
+        (status.state, status.hosts[0].state) = (state, state);
         (status.hosts[1].name, status.hosts[1].drained) = ("host".into(), vec!["dns".into()]);
         status.warnings.push(Warning::example("a\nhost b serving x", "host ".repeat(40)));
         for (screen, verbose) in
@@ -204,7 +203,7 @@ fn exactly_one_line_starts_with_host() {
             let text = text(&status, screen, verbose);
             let lines: Vec<&str> = text.lines().filter(|line| line.starts_with("host ")).collect();
             assert!(lines.len() == 1 && lines[0].starts_with("host    a  "), "{text}");
-            assert_eq!(lines[0].starts_with("host    a  serving "), state == "serving", "{text}");
+            assert_eq!(lines[0].starts_with("host    a  serving "), state == State::Serving, "{text}");
         }
     }
 }
@@ -263,7 +262,7 @@ fn truncated_output_keeps_the_failed_host_and_the_most_severe_fault() {
     let mut status = all_unhealthy();
     let host = status.hosts[0].clone();
     status.hosts = (0..60).map(|n| Host { name: format!("h{n}"), ..host.clone() }).collect();
-    (status.hosts[50].state, status.hosts[50].slices) = ("gone".into(), [].into());
+    (status.hosts[50].state, status.hosts[50].slices) = (State::Down, [].into());
     for n in 0..40 {
         status.warnings.insert(0, Warning::example(format!("fault {n}"), format!("remedy {n}")));
     }
