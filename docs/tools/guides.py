@@ -13,9 +13,27 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 REAL_SERVERS = {"real1", "real2"}
 
 
+def read(guide: str) -> str:
+    return (ROOT / "docs/how-to" / guide).read_text()
+
+
+def sections(guide: str) -> dict[str, str]:
+    """Returns the text under each second-level heading."""
+    return dict(section.split("\n", 1) for section in read(guide).split("\n## ")[1:])
+
+
+def fenced(text: str, language: str) -> list[str]:
+    return [textwrap.dedent(block) for block in re.findall(rf"```{language}\n(.*?) *```", text, re.DOTALL)]
+
+
+def named_file(section: str) -> tuple[str, str]:
+    """Returns the path and the contents of the one code block that is labelled with a path."""
+    ((path, contents),) = re.findall(r"```\w+ (/\S+)\n(.*?)```", section, re.DOTALL)
+    return path, contents
+
+
 def blocks(guide: str, language: str) -> list[str]:
-    page = (ROOT / "docs/how-to" / guide).read_text()
-    return [textwrap.dedent(block) for block in re.findall(rf"```{language}\n(.*?) *```", page, re.DOTALL)]
+    return fenced(read(guide), language)
 
 
 def commands(guide: str) -> list[str]:

@@ -19,6 +19,8 @@ ADDRESSES = {
     "cp1": "192.0.2.31",
     "cp2": "192.0.2.32",
     "cp3": "192.0.2.33",
+    "web3": "192.0.2.14",
+    "workstation": "192.0.2.40",
 }
 VIP = "192.0.2.80"
 # The secret, and so the client hash, is random. With this many clients, every server is sure to get some.
@@ -26,6 +28,7 @@ CLIENTS = [f"198.51.100.{number}" for number in range(1, 49)]
 CLIENT_NETWORK = "198.51.100.0/24"
 # Generous, because a busy machine must not make the test fail.
 TIMEOUT_S = 90
+UNSHARE = ["unshare", "--net", "--mount", "--uts", "--pid", "--fork", "--kill-child"]
 
 
 def wait_for(what: str, condition: Callable[[], bool]) -> None:
@@ -52,6 +55,8 @@ def use_binary(binary: pathlib.Path, directory: pathlib.Path) -> None:
 class Machine:
     """A set of network, mount, UTS and PID namespaces. Killing its init process removes everything in them."""
 
+    command_timeout_s = TIMEOUT_S
+
     def __init__(self, name: str, directory: pathlib.Path) -> None:
         self.name = name
         self.directory = directory
@@ -60,8 +65,7 @@ class Machine:
         self.services: dict[str, subprocess.Popen[bytes]] = {}
         # Init reads from a pipe, so the machine also disappears if this script is killed.
         self.holder = subprocess.Popen(
-            ["unshare", "--net", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
-            + ["sh", "-c", "echo ready && exec cat"],
+            self.init_command(),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
@@ -71,12 +75,16 @@ class Machine:
         self.init = int(pathlib.Path(f"/proc/{self.holder.pid}/task/{self.holder.pid}/children").read_text())
         self.run(f"hostname {name} && ip link set lo up")
 
+    def init_command(self) -> list[str]:
+        """Returns a command that creates the namespaces, and prints a line when they can be entered."""
+        return [*UNSHARE, "--mount-proc", "sh", "-c", "echo ready && exec cat"]
+
     def command(self, line: str) -> list[str]:
         """Returns the arguments that run a shell command here."""
         return ["nsenter", f"--target={self.init}", "--net", "--mount", "--uts", "--pid", "sh", "-c", line]
 
     def attempt(self, line: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(self.command(line), capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+        return subprocess.run(self.command(line), capture_output=True, text=True, timeout=self.command_timeout_s, check=False)
 
     def run(self, line: str) -> str:
         result = self.attempt(line)
@@ -140,24 +148,34 @@ class Lab:
 
     def boot(self, name: str) -> Machine:
         machine = self.create(name)
-        port = f"port{machine.init}"
-        number = list(ADDRESSES).index(name) + 1
-        # This does not enter the switch's PID namespace, in which the machine's PID would be unknown.
-        add = f"ip link add {port} up master br0 type veth peer name eth0 address 02:00:00:00:00:0{number} netns {machine.init}"
-        subprocess.run(["nsenter", f"--target={self.switch.init}", "--net", *shlex.split(add)], check=True)
-        machine.run(f"ip address add {ADDRESSES[name]}/24 dev eth0 && ip link set eth0 up")
+        self.connect(machine)
         if name != "router":
-            machine.run(f"ip route add default via {ADDRESSES['router']}")
             for path in ["/run", "/var/www/html", "/var/log/nginx", "/var/lib/nginx"]:
                 machine.run(f"mount -t tmpfs -o mode=755 tmpfs {path}")
             # A private copy of /etc provides the mount point, so that nothing is created on the real machine.
             machine.run("cp -a /etc /run/etc && mkdir -p /run/etc/onemac && mount --bind /run/etc /etc")
+            machine.run("rm -f /etc/resolv.conf && echo nameserver 127.0.0.1 >/etc/resolv.conf")
             machine.run(f"mount --bind {machine.etc} /etc/onemac")
         return machine
 
+    def connect(self, machine: Machine) -> None:
+        """Plugs a machine into the switch, and gives it its address."""
+        name = machine.name
+        port = f"port{machine.init}"
+        number = list(ADDRESSES).index(name) + 1
+        # This does not enter the switch's PID namespace, in which the machine's PID would be unknown.
+        add = f"ip link add {port} up master br0 type veth peer name eth0 address 02:00:00:00:00:{number:02x} netns {machine.init}"
+        subprocess.run(["nsenter", f"--target={self.switch.init}", "--net", *shlex.split(add)], check=True)
+        machine.run(f"ip address add {ADDRESSES[name]}/24 dev eth0 && ip link set eth0 up")
+        if name != "router":
+            machine.run(f"ip route add default via {ADDRESSES['router']}")
+
+    def set_link(self, name: str, state: str) -> None:
+        self.switch.run(f"ip link set port{self.machines[name].init} {state}")
+
     def cut_power(self, name: str) -> None:
         # The link goes down first, so that the dying processes cannot notify anyone.
-        self.switch.run(f"ip link set port{self.machines[name].init} down")
+        self.set_link(name, "down")
         self.machines[name].power_off()
 
     def boot_web_server(self, name: str) -> Machine:

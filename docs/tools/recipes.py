@@ -1,14 +1,18 @@
 #!/usr/bin/env python3
-"""Runs the recipes of docs/how-to/recipes.md on two hosts in network namespaces. test-env/recipes calls this."""
+"""Runs recipes.md, every-host-serves.md and ansible.md of docs/how-to on hosts in network namespaces."""
 
 import argparse
 import contextlib
+import functools
 import json
 import pathlib
 import re
 import tempfile
+from collections.abc import Callable
 
-from guides import REAL_SERVERS, ROOT
+import every_host
+import playbook
+from guides import REAL_SERVERS, fenced, named_file, sections
 from lab import ADDRESSES, CLIENTS, VIP, Lab, use_binary, wait_for
 
 ANSWER = "203.0.113.7"
@@ -29,8 +33,10 @@ RECIPES = {
 
 def run_recipe(lab: Lab, name: str, section: str) -> None:
     server, request = RECIPES[name]
-    ((path, config),) = re.findall(r"```text (\S+)\n(.*?)```", section, re.DOTALL)
-    (services,) = re.findall(r"```yaml\n(.*?)```", section, re.DOTALL)
+    path, config = named_file(section)
+    (services,) = fenced(section, "yaml")
+    for upstream in REAL_SERVERS:
+        lab.boot_web_server(upstream).run(UPSTREAM)
     web1, web2 = lab.boot("web1"), lab.boot("web2")
     (token,) = re.findall(r"onemac join (\S+)", web1.run(f"onemac init --vip {VIP} --peer web2={ADDRESSES['web2']}"))
     web2.run(f"onemac join {token}")
@@ -59,20 +65,33 @@ def run_recipe(lab: Lab, name: str, section: str) -> None:
     print(f"ok      {name}", flush=True)
 
 
+def all_recipes() -> dict[str, Callable[[Lab], None]]:
+    """Returns the tests by name. A section of a guide that has no test is an error."""
+    recipes: dict[str, Callable[[Lab], None]] = {}
+    for heading, section in sections("recipes.md").items():
+        recipes[heading.lower()] = functools.partial(run_recipe, name=heading, section=section)
+    for heading, section in sections("every-host-serves.md").items():
+        test = every_host.RECIPES[heading]
+        recipes[test.__name__] = functools.partial(test, section=section)
+    return {**recipes, "ansible": playbook.run_guide}
+
+
 def main() -> None:
+    recipes = all_recipes()
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=pathlib.Path)
-    binary = parser.parse_args().binary
-    sections = (ROOT / "docs/how-to/recipes.md").read_text().split("\n## ")[1:-1]
-    for name, _, section in (section.partition("\n") for section in sections):
+    parser.add_argument("names", nargs="*", help=f"the default is all of them: {', '.join(recipes)}")
+    arguments = parser.parse_args()
+    for name in arguments.names:
+        if name not in recipes:
+            parser.error(f"unknown recipe {name}; choose from {', '.join(recipes)}")
+    for name in arguments.names or recipes:
         with contextlib.ExitStack() as cleanup:
             directory = pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
-            use_binary(binary, directory)
+            use_binary(arguments.binary, directory)
             lab = Lab(directory, cleanup)
             with lab.logs_on_failure():
-                for upstream in REAL_SERVERS:
-                    lab.boot_web_server(upstream).run(UPSTREAM)
-                run_recipe(lab, name, section)
+                recipes[name](lab)
 
 
 if __name__ == "__main__":
