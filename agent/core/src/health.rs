@@ -29,10 +29,19 @@ const CHECK_GRACE_PERIOD: Duration = Duration::from_secs(30);
 pub struct Rules {
     /// Time between two checks.
     pub interval: Duration,
+    /// Time limit of one check. A check that outlasts the interval delays the next one.
+    pub timeout: Duration,
     /// Number of consecutive failures that make the service unhealthy. 0 is treated as 1.
     pub fall: u8,
     /// Number of consecutive successes that make the service healthy. 0 is treated as 1.
     pub rise: u8,
+}
+
+impl Rules {
+    /// Returns the time between two results when every check times out.
+    fn slowest_interval(self) -> Duration {
+        self.interval.max(self.timeout)
+    }
 }
 
 /// Health state of a service.
@@ -246,14 +255,14 @@ impl Health {
     /// It includes the `fall` check intervals that are needed to detect a failure. A service that was held down for a
     /// long time must also stay healthy for longer.
     fn flap_window(&self) -> Duration {
-        let seen = self.rules.interval.saturating_mul(self.rules.fall.max(1).into());
+        let seen = self.rules.slowest_interval().saturating_mul(self.rules.fall.max(1).into());
         FLAP_WINDOW.max(self.hold_down_time() * 2).saturating_add(seen)
     }
 
     /// Returns how long the checks may produce no results before they are considered broken.
     fn result_timeout(&self) -> Duration {
         self.rules
-            .interval
+            .slowest_interval()
             .saturating_mul(u32::from(self.rules.fall.max(1)) + 1)
             .saturating_add(CHECK_GRACE_PERIOD)
     }

@@ -277,20 +277,19 @@ fn reconfigure(
     new_is_healthy: Option<bool>,
     now: Time,
 ) -> Vec<CheckState> {
-    let mut take = |matches: &dyn Fn(&Check) -> bool| {
-        known.iter().position(|state| matches(&state.check)).map(|index| known.remove(index))
-    };
-    let unchanged: Vec<Option<CheckState>> = checks.iter().map(|check| take(&|old| old == check)).collect();
-    let is_edit = |old: &Check, new: &Check| {
-        old.active_only == new.active_only
-            && (old.role && new.role || (&old.kind, old.port) == (&new.kind, new.port))
-    };
-    let edited =
-        |(check, state): (&Check, Option<CheckState>)| state.or_else(|| take(&|old| is_edit(old, check)));
-    let matched: Vec<Option<CheckState>> = checks.iter().zip(unchanged).map(edited).collect();
-    let state = |(check, state): (&Check, Option<CheckState>)| match state
-        .or_else(|| take(&|old| old.active_only == check.active_only))
-    {
+    let is_unchanged = |old: &Check, new: &Check| old == new;
+    let is_edited =
+        |old: &Check, new: &Check| old.role && new.role || (&old.kind, old.port) == (&new.kind, new.port);
+    let passes: [fn(&Check, &Check) -> bool; 3] = [is_unchanged, is_edited, |_, _| true];
+    let mut matched: Vec<Option<CheckState>> = checks.iter().map(|_| None).collect();
+    for matches in passes {
+        for (new, state) in checks.iter().zip(&mut matched).filter(|(_, state)| state.is_none()) {
+            let fits =
+                |old: &CheckState| old.check.active_only == new.active_only && matches(&old.check, new);
+            *state = known.iter().position(fits).map(|index| known.remove(index));
+        }
+    }
+    let state = |(check, state): (&Check, Option<CheckState>)| match state {
         Some(state) => state.reconfigure(check, now),
         None => CheckState::new(check, new_is_healthy, now),
     };
@@ -369,6 +368,18 @@ mod tests {
         assert_eq!(record("++--++"), [HELD_DOWN, "refused", HELD_DOWN]);
         assert_eq!(record("++"), ["healthy"]);
         assert_eq!(record("-+-+++"), [""; 0]);
+    }
+
+    #[test]
+    fn check_is_not_overdue_within_a_long_timeout() {
+        use super::role_tests::{at, tracker};
+        let mut healths = tracker("{ name: db, ports: [1], check: { type: tcp, timeout: 60s, fall: 1 } }");
+        healths.record_check_result(at(1), ("db", 0), Ok(()));
+        assert_eq!(healths.tick(at(62)), []);
+        assert_eq!(
+            healths.tick(at(151)),
+            [unhealthy_input("db", "the health check has stopped reporting results")]
+        );
     }
 
     #[test]

@@ -23,7 +23,7 @@ pub fn is_probed(service: &Service, backends: &Backends) -> bool {
 /// Returns the thresholds for deciding that a server is not responding to clients.
 pub fn rules(check: Option<&Check>) -> Rules {
     let (fall, rise) = check.map_or((FALL, RISE), |check| (check.fall, check.rise));
-    Rules { interval: INTERVAL, fall, rise }
+    Rules { interval: INTERVAL, timeout: INTERVAL, fall, rise }
 }
 
 /// Returns the reason to display for a server that does not respond.

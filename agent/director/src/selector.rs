@@ -140,7 +140,12 @@ impl Selector {
                 let known = before.remove(&key);
                 let was_unhealthy = self.previously_unhealthy.remove(&key);
                 let health = check.map(|check| {
-                    let rules = Rules { interval: check.interval, fall: check.fall, rise: check.rise };
+                    let rules = Rules {
+                        interval: check.interval,
+                        timeout: check.timeout,
+                        fall: check.fall,
+                        rise: check.rise,
+                    };
                     match known.as_ref().and_then(|known| known.health.clone()) {
                         Some(health) => health.resume_with(rules, now),
                         None if was_unhealthy || self.continued => {

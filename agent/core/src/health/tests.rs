@@ -5,7 +5,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-const RULES: Rules = Rules { interval: Duration::from_secs(1), fall: 3, rise: 2 };
+const RULES: Rules =
+    Rules { interval: Duration::from_secs(1), timeout: Duration::from_millis(500), fall: 3, rise: 2 };
 
 fn at(seconds: u64) -> Time {
     Time::from_millis(seconds * 1000)
@@ -190,7 +191,7 @@ fn health_state_survives_restart() {
 
 #[test]
 fn extreme_values_do_not_overflow() {
-    let rules = Rules { interval: Duration::from_secs(3600), fall: 0, rise: u8::MAX };
+    let rules = Rules { interval: Duration::from_secs(3600), fall: 0, rise: u8::MAX, ..RULES };
     let mut health = Health::new(rules, Time(0));
     for hour in 1..3000 {
         let ok = hour % 300 != 0;

@@ -174,5 +174,5 @@ impl CheckState {
 }
 
 fn rules(check: &Check) -> Rules {
-    Rules { interval: check.interval, fall: check.fall, rise: check.rise }
+    Rules { interval: check.interval, timeout: check.timeout, fall: check.fall, rise: check.rise }
 }
