@@ -11,6 +11,7 @@ mod firewall;
 mod keepalived;
 mod listeners;
 mod machine;
+pub mod platform;
 mod process;
 mod rehearsal;
 mod relay;

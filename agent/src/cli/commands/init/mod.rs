@@ -1,7 +1,7 @@
 //! `onemac init` and `onemac join`: write the config file and the secret of a new cluster, and check the host.
 
+mod link;
 mod network;
-mod platform;
 mod settings;
 mod token;
 
@@ -19,6 +19,7 @@ use super::doctor;
 use crate::config::instance::names;
 use crate::config::secret::{Secret, Secrets};
 use crate::config::setup;
+use crate::doctor::platform;
 use crate::util::container;
 use crate::util::durable;
 use crate::util::error::Result;
@@ -48,7 +49,7 @@ pub struct InitArgs {
     service: Vec<Preset>,
     /// How the VIP's traffic reaches the hosts; `relay` is for networks that do not flood.
     ///
-    /// The default is `relay` on VMware, Hyper-V, OpenStack and public clouds, and `unicast` elsewhere.
+    /// The default is `relay` on Wi-Fi, VMware, Hyper-V, VirtualBox, OpenStack and public clouds, and `unicast` elsewhere.
     #[arg(long, value_name = "MODE", value_parser = link_parser())]
     link: Option<Link>,
     /// The cluster's name.
@@ -77,9 +78,7 @@ pub fn init(args: InitArgs, file: &Path) -> Result<()> {
     let addresses: Vec<IpAddr> = peers.iter().map(|peer| peer.address).collect();
     let vip_addresses: Vec<IpAddr> = vips.iter().map(|vip| vip.address).collect();
     let (interface, address) = network::detect(&network::local(), &vip_addresses, &addresses, interface)?;
-    let sys = Path::new("/sys");
-    let platform = platform::detect(sys, &interface).filter(|_| platform::is_in_sysfs(sys, &interface));
-    let (link, link_reason) = platform::choose(link, platform);
+    let (link, link_reason) = link::choose(link, platform::detect(&interface));
     let me = Peer { name: host.or_else(hostname), address, interface: None };
     let hosts = [me].into_iter().chain(peers).map(|peer| peer.into_member(&interface)).collect();
     let (services, link) = (Preset::without_overlap(&service), Some(link.to_string()));
