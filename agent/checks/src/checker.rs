@@ -150,9 +150,10 @@ impl Checker {
             }
             CheckKind::Http { tls, path, host, status, header, body, digest } => {
                 let stream = BoundedStream::connect(ends, clock).await?;
+                let has_host = host.is_some();
                 let host = http::host(host.as_deref(), to, tls.is_some());
                 let (header, body, digest) = (header.as_ref(), body.as_deref(), digest.as_deref());
-                let wanted = http::Expected { status, header, body, digest };
+                let wanted = http::Expected { status, header, body, digest, has_host };
                 let Some(tls) = tls else {
                     return http::send_request(stream, path, &host, wanted, clock).await;
                 };
@@ -161,7 +162,7 @@ impl Checker {
             }
             CheckKind::Dns { query, record, rcode, answer } => {
                 let dns_query = dns::DnsQuery::new(query, *record)?;
-                let wanted = dns::Expected { rcode: *rcode, answer: answer.as_deref() };
+                let wanted = dns::Expected { rcode, answer: answer.as_deref() };
                 let exchanged = match protocol {
                     Protocol::Udp => dns::query_udp(ends, &dns_query, wanted, clock).await,
                     Protocol::Tcp => dns::query_tcp(ends, &dns_query, wanted, clock).await,

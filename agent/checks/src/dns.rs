@@ -35,7 +35,8 @@ pub(crate) struct DnsQuery {
 /// Expectations for a response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Expected<'a> {
-    pub rcode: Rcode,
+    /// The accepted response codes.
+    pub rcode: &'a [Rcode],
     /// Data that one record of the queried type must have.
     pub answer: Option<&'a str>,
 }
@@ -76,8 +77,9 @@ impl DnsQuery {
     /// Validates a response. The error describes what is wrong with it.
     fn validate(&self, message: &Message, wanted: Expected<'_>) -> Result<(), String> {
         let rcode = rcode_name(message.metadata.response_code);
-        if rcode != wanted.rcode.as_str() {
-            return Err(format!("returned {rcode} instead of {}", wanted.rcode));
+        let accepted: Vec<&str> = wanted.rcode.iter().map(|code| code.as_str()).collect();
+        if !accepted.contains(&&*rcode) {
+            return Err(format!("returned {rcode} instead of {}", accepted.join(" or ")));
         }
         if let Some(why) = explain_empty_response(message) {
             return Err(why);
@@ -235,10 +237,16 @@ fn is_same(kind: RecordType, found: &str, wanted: &str) -> bool {
     if kind == RecordType::TXT {
         return found == wanted || found == wanted.trim_matches('"');
     }
-    let words = |text: &str| -> Vec<String> {
-        text.split_whitespace().map(|word| word.trim_end_matches('.').to_ascii_lowercase()).collect()
-    };
-    words(found) == words(wanted)
+    found.split_whitespace().map(normalise).eq(wanted.split_whitespace().map(normalise))
+}
+
+/// Returns one field of a record in a form for comparison. Records are printed with their `xn--` labels decoded.
+fn normalise(field: &str) -> String {
+    let field = field.trim_end_matches('.').to_ascii_lowercase();
+    match Name::from_ascii(&field) {
+        Ok(name) if field.contains("xn--") => name.to_string(),
+        _ => field,
+    }
 }
 
 /// Returns the name of a response code, spelled as in the config file.
@@ -292,7 +300,7 @@ mod tests {
         // No other test uses this loopback address, so the port stays free.
         let address = std::net::UdpSocket::bind("127.0.53.1:0").unwrap().local_addr().unwrap();
         let query = DnsQuery::new("example.org", Configured::Txt).unwrap();
-        let expected = Expected { rcode: Rcode::NoError, answer: None };
+        let expected = Expected { rcode: &[Rcode::NoError], answer: None };
         let deadline = Deadline::start(std::time::Duration::from_secs(5));
         let result = query_udp(Endpoints { from: address, to: address }, &query, expected, deadline).await;
         assert_eq!(result, Err("connection refused".to_owned()));

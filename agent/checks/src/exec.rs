@@ -8,7 +8,6 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use nix::libc;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use onemac_config::{Role, RoleHook};
 use rustix::process::{Pid, PidfdFlags, Signal, geteuid, kill_process_group, pidfd_open};
@@ -18,10 +17,11 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::runtime::Handle;
 
 use crate::clock::Deadline;
-use crate::failure::{MAX_EXCERPT_LEN, excerpt, io_text};
+use crate::failure::{Failure, MAX_EXCERPT_LEN, excerpt, io_text};
 use crate::hook_log::HookLog;
-use crate::launch::{COMMAND_ENVIRONMENT, Launch, USER};
+use crate::launch::{Launch, USER, command_environment, command_path, set_cloexec_on_all_files};
 use crate::sandbox::{Sandbox, scripts_are_unrestricted};
+use crate::spare_reader::SpareReader;
 use crate::stop_jobs;
 
 /// Maximum output of a command, in KiB. A command that writes more is killed.
@@ -34,7 +34,7 @@ const NEUTRAL_OOM_SCORE: &str = "0";
 /// A command that is run repeatedly as the agent's own user, each time with data on its standard input.
 ///
 /// The agent tolerates a command that hangs, fails, spawns other processes or produces endless output. Any processes
-/// left running in its process group are killed.
+/// left running in its process group are killed, unless the drop-in for scripts is installed.
 #[derive(Debug)]
 pub struct Hook {
     command: Vec<String>,
@@ -58,6 +58,7 @@ impl Hook {
         run(&self.command, Some(&user), CommandInput::Input(input), clock, &mut self.lingering)
             .await
             .map(drop)
+            .map_err(|failure| failure.to_string())
     }
 }
 
@@ -69,7 +70,10 @@ impl Hook {
 pub async fn run_role_hook(hook: &RoleHook, service: &str, role: Role) -> Result<(), String> {
     let user = hook.user.clone().unwrap_or_else(|| geteuid().as_raw().to_string());
     let (given, clock) = (CommandInput::Role(service, role), Deadline::start(hook.timeout));
-    run(&hook.command, Some(&user), given, clock, &mut None).await.map(drop)
+    run(&hook.command, Some(&user), given, clock, &mut None)
+        .await
+        .map(drop)
+        .map_err(|failure| failure.to_string())
 }
 
 /// A command that was started, and its process group.
@@ -112,29 +116,36 @@ pub(crate) async fn run(
     given: CommandInput<'_>,
     clock: Deadline,
     lingering: &mut Option<Running>,
-) -> Result<Vec<u8>, String> {
+) -> Result<Vec<u8>, Failure> {
     if lingering.as_mut().is_some_and(|earlier| earlier.status().is_none()) {
-        return Err("the previous run of the command was killed but has not exited yet".to_owned());
+        return Err("the previous run of the command was killed but has not exited yet".to_owned().into());
     }
     *lingering = None;
     let (mut running, mut output) = start(command, user, given)?;
     let mut captured = CapturedOutput { log: given.log(), ..CapturedOutput::default() };
+    let is_unrestricted = scripts_are_unrestricted();
+    // The agent may restart while a hook is still running. Checks run too often to prepare for that every time.
+    let spare = (is_unrestricted && captured.log.is_some()).then(|| SpareReader::start(&output));
     let is_role_hook = matches!(given, CommandInput::Role(..));
     let watched = tokio::select! {
         watched = clock.step("did not finish", watch(&running, &mut output, &mut captured)) => watched,
         never = stop_jobs::keep_unblocking(running.group), if is_role_hook => match never {},
     };
-    // keepalived lets a notify script leave work to a background process.
-    let spares_group = is_role_hook && scripts_are_unrestricted() && matches!(watched, Ok(Ok(())));
+    // keepalived lets a script leave a process in the background, such as a server that it has restarted.
+    let spares_group = is_unrestricted && matches!(watched, Ok(Ok(())));
     if !spares_group {
         // Kill the rest of the group too. The group ID cannot have been reused, because the leader has not been reaped.
         running.kill();
     }
-    captured.drain_pipe(&output);
-    if let Some(log) = captured.log.take().filter(|_| spares_group) {
-        log.follow(output);
+    let is_closed = captured.drain_pipe(&output);
+    if is_unrestricted && !is_closed {
+        let spare = spare.unwrap_or_else(|| SpareReader::start(&output));
+        if let Some(log) = captured.log.take() {
+            log.follow(output, spare);
+        }
     }
-    let why = match (watched, running.status()) {
+    let status = running.status();
+    let why = match (watched, status) {
         (Ok(Ok(())), Some(status)) if status.success() => return Ok(captured.first),
         (Ok(Ok(())), Some(status)) => status_text(status),
         (Ok(Ok(())), None) => "the exit status of the command is unknown".to_owned(),
@@ -147,10 +158,11 @@ pub(crate) async fn run(
     let has_user_key = !matches!(given, CommandInput::Input(_));
     let hint = Sandbox::detect(unprivileged(user).filter(|_| has_user_key)).hint(command, &output);
     let why = if output.is_empty() { why } else { format!("{why}: {output}") };
-    Err(match hint {
+    let why = match hint {
         Some(hint) => format!("{why} ({hint})"),
         None => why,
-    })
+    };
+    Err(Failure::of_command(why, status.and_then(|status| status.code())))
 }
 
 /// Returns the name of the user that a check runs as, or `None` for root.
@@ -169,7 +181,11 @@ fn start(
     let prefix = Launch { user, is_check, is_unrestricted }.prefix()?;
     let mut prepared = Command::new(&prefix[0]);
     // None of these options makes the standard library use fork.
-    prepared.args(&prefix[1..]).args(command).env_clear().envs(COMMAND_ENVIRONMENT);
+    prepared
+        .args(&prefix[1..])
+        .args(command)
+        .env_clear()
+        .envs(command_environment(user, &command_path(None)));
     prepared.current_dir("/").stdin(Stdio::null()).process_group(0);
     let fail = |error: io::Error| format!("cannot start the command: {}", io_text(&error));
     match given {
@@ -212,13 +228,6 @@ fn start(
             Err(fail(error))
         }
     }
-}
-
-/// Marks all open files as close-on-exec so that commands do not inherit them. C libraries do not set that flag on
-/// their netlink sockets. The call fails on kernels before 5.11, where a command may therefore inherit them.
-fn set_cloexec_on_all_files() {
-    // SAFETY: the call takes no pointer, and with this flag it closes nothing.
-    let _ = unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
 }
 
 /// Registers a pidfd with the runtime. It becomes readable when the process exits.
@@ -308,14 +317,18 @@ impl CapturedOutput {
     }
 
     /// Drains the data that is already in the pipe, without waiting for processes that are still running.
-    fn drain_pipe(&mut self, output: &Receiver) {
+    /// Returns whether all of them have closed it.
+    fn drain_pipe(&mut self, output: &Receiver) -> bool {
         let mut buffer = [0; 4096];
-        // `try_read` would find nothing unless the runtime has already seen that the pipe is readable.
-        while self.total <= OUTPUT_KIB * 1024
-            && let Ok(length @ 1..) = nix::unistd::read(output, &mut buffer)
-        {
-            self.add(&buffer[..length]);
+        while self.total <= OUTPUT_KIB * 1024 {
+            // `try_read` would find nothing unless the runtime has already seen that the pipe is readable.
+            match nix::unistd::read(output, &mut buffer) {
+                Ok(0) => return true,
+                Ok(length) => self.add(&buffer[..length]),
+                Err(_) => break,
+            }
         }
+        false
     }
 }
 

@@ -19,11 +19,22 @@ pub struct Failure {
     why: String,
     /// The other endpoints that also failed.
     others: Vec<(SocketAddr, Protocol)>,
+    exit_code: Option<i32>,
 }
 
 impl Failure {
+    /// Returns the exit status of a command that has failed by exiting.
+    #[must_use]
+    pub fn exit_code(&self) -> Option<i32> {
+        self.exit_code
+    }
+
+    pub(crate) fn of_command(why: String, exit_code: Option<i32>) -> Self {
+        Failure { exit_code, ..why.into() }
+    }
+
     pub(crate) fn at(address: SocketAddr, protocol: Protocol, why: String) -> Self {
-        Failure { place: Some((address, protocol)), why, others: Vec::new() }
+        Failure { place: Some((address, protocol)), ..why.into() }
     }
 
     pub(crate) fn with_others(self, others: impl Iterator<Item = Failure>) -> Self {
@@ -35,7 +46,7 @@ impl Failure {
 /// Creates a failure that has no endpoint, such as a failed command or a configuration error.
 impl From<String> for Failure {
     fn from(why: String) -> Self {
-        Failure { place: None, why, others: Vec::new() }
+        Failure { place: None, why, others: Vec::new(), exit_code: None }
     }
 }
 

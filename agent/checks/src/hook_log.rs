@@ -6,6 +6,7 @@ use std::io::Read;
 use tokio::net::unix::pipe::Receiver;
 
 use crate::failure::{MAX_EXCERPT_LEN, excerpt};
+use crate::spare_reader::SpareReader;
 
 /// Maximum number of lines that are logged for one run of a hook.
 const MAX_LINES: usize = 200;
@@ -35,15 +36,17 @@ impl HookLog {
         }
     }
 
-    /// Keeps reading for as long as a background process of the hook has the pipe open. Closing the pipe would kill that
-    /// process with SIGPIPE.
-    pub(crate) fn follow(mut self, output: Receiver) {
+    /// Logs the output of the hook's background processes, and leaves what exceeds the limit to `spare`.
+    pub(crate) fn follow(mut self, output: Receiver, spare: SpareReader) {
         let Ok(mut pipe) = output.into_blocking_fd().map(File::from) else { return };
         let copy = move || {
             let mut buffer = [0; 4096];
-            while let Ok(length @ 1..) = pipe.read(&mut buffer) {
+            while self.count <= MAX_LINES
+                && let Ok(length @ 1..) = pipe.read(&mut buffer)
+            {
                 self.add(&buffer[..length]);
             }
+            drop(spare);
         };
         // The agent's memory is locked, so the stack is kept small.
         let thread = std::thread::Builder::new().name("hook-output".into()).stack_size(128 << 10);

@@ -17,6 +17,7 @@ use crate::clock::Deadline;
 use crate::failure::{excerpt, io_text};
 use crate::feedback::percentage;
 use crate::md5::Md5;
+use crate::request_first::RequestFirst;
 
 /// Amount of the body that is read and searched, in KiB.
 const BODY_KIB: usize = 64;
@@ -35,6 +36,8 @@ pub(crate) struct Expected<'a> {
     pub body: Option<&'a str>,
     /// The MD5 digest of the whole body.
     pub digest: Option<&'a str>,
+    /// Whether the check names a site. If not, the response comes from the server's default site.
+    pub has_host: bool,
 }
 
 /// Returns the value of the `Host` header. This is `name` if given, and otherwise the address, including the port
@@ -68,14 +71,20 @@ where
         .header(CONNECTION, "close")
         .body(Empty::<Bytes>::new())
         .map_err(|error| format!("cannot build the HTTP request: {error}"))?;
-    let handshake = http1::Builder::new().max_buf_size(HEAD_MAX).handshake(TokioIo::new(stream)).await;
+    let handshake = http1::Builder::new()
+        .max_buf_size(HEAD_MAX)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .handshake(TokioIo::new(RequestFirst::new(stream)))
+        .await;
     let (mut sender, connection) = handshake.map_err(|error| text(&error))?;
     // Dropping a `JoinSet` aborts its tasks, so the connection task does not outlive this function.
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);
     let answer =
         clock.step("no response", sender.send_request(request)).await?.map_err(|error| text(&error))?;
-    validate_headers(answer.status(), answer.headers(), wanted)?;
+    validate_status(answer.status(), wanted)?;
+    validate_headers(answer.headers(), wanted)?;
     let body_check = async {
         match wanted.digest {
             Some(digest) => validate_digest(answer, wanted.body, digest).await,
@@ -85,17 +94,22 @@ where
     clock.step("the response body did not finish", body_check).await?
 }
 
-fn validate_headers(status: StatusCode, headers: &HeaderMap, wanted: Expected<'_>) -> Result<(), String> {
-    match wanted.status {
-        [] if !(status.is_success() || status.is_redirection()) => return Err(format!("returned {status}")),
-        [wanted] if wanted.start() == wanted.end() && !wanted.contains(&status.as_u16()) => {
-            return Err(format!("returned {status} instead of {}", wanted.start()));
-        }
-        [_, ..] if !wanted.status.iter().any(|range| range.contains(&status.as_u16())) => {
-            return Err(format!("returned {status}, which is not listed in `status`"));
-        }
-        _ => {}
+fn validate_status(status: StatusCode, wanted: Expected<'_>) -> Result<(), String> {
+    let why = match wanted.status {
+        [] if status.is_success() || status.is_redirection() => return Ok(()),
+        ranges if ranges.iter().any(|range| range.contains(&status.as_u16())) => return Ok(()),
+        [] => format!("returned {status}"),
+        [only] if only.start() == only.end() => format!("returned {status} instead of {}", only.start()),
+        _ => format!("returned {status}, which is not listed in `status`"),
+    };
+    if status.is_client_error() && !wanted.has_host {
+        // The key comes early, because other hosts show only the start of a reason.
+        return Err(format!("{why}; try `host` with the site's name"));
     }
+    Err(why)
+}
+
+fn validate_headers(headers: &HeaderMap, wanted: Expected<'_>) -> Result<(), String> {
     let Some((name, value)) = wanted.header else { return Ok(()) };
     let found = headers.get_all(name.as_str());
     if found.iter().any(|found| found == value) {
@@ -201,7 +215,20 @@ fn text(error: &hyper::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use tokio::io::{AsyncWriteExt, duplex};
+
     use super::*;
+
+    #[tokio::test]
+    async fn accepts_response_that_arrives_before_the_request() {
+        let (client, mut server) = duplex(1024);
+        server.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok\r\n").await.unwrap();
+        let wanted = Expected { status: &[], header: None, body: Some("ok"), digest: None, has_host: true };
+        let clock = Deadline::start(Duration::from_secs(60));
+        assert_eq!(send_request(client, "/", "www.example", wanted, clock).await, Ok(None));
+    }
 
     #[test]
     fn host_header_uses_url_syntax() {

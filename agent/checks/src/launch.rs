@@ -4,9 +4,10 @@
 //! would block the agent's main loop. posix_spawn cannot run code before exec, so setpriv(1) is used to change the
 //! user.
 
-use std::fs;
 use std::path::Path;
+use std::{env, fs};
 
+use nix::libc;
 use rustix::process::{getegid, geteuid};
 
 use crate::failure::io_text;
@@ -18,10 +19,38 @@ pub(crate) const USER: &str = "nobody";
 const NOGROUP: u32 = 65534;
 /// Paths at which util-linux installs setpriv.
 const SETPRIV: [&str; 2] = ["/usr/bin/setpriv", "/bin/setpriv"];
-/// The `PATH` of every command.
-pub const COMMAND_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// Environment of every command.
-pub const COMMAND_ENVIRONMENT: [(&str, &str); 2] = [("PATH", COMMAND_PATH), ("LC_ALL", "C.UTF-8")];
+/// Directories that are on the `PATH` of every command.
+const STANDARD_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// Returns the `PATH` of commands: the absolute directories of the unit's `PATH`, and then the standard ones that it
+/// lacks. `None` stands for the `PATH` of this process.
+#[must_use]
+pub fn command_path(of_unit: Option<String>) -> String {
+    let inherited = of_unit.or_else(|| env::var("PATH").ok()).unwrap_or_default();
+    let mut directories = Vec::new();
+    for directory in inherited.split(':').chain(STANDARD_PATH.split(':')) {
+        if directory.starts_with('/') && !directories.contains(&directory) {
+            directories.push(directory);
+        }
+    }
+    directories.join(":")
+}
+
+/// Returns the variables that every command gets. `user` is as in [`Launch`], and `path` comes from [`command_path`].
+#[must_use]
+pub fn command_environment(user: Option<&str>, path: &str) -> [(&'static str, String); 3] {
+    let default = if geteuid().is_root() { USER.into() } else { geteuid().as_raw().to_string() };
+    let home = look_up_user(user.unwrap_or(&default)).ok().and_then(|account| account.home);
+    [("PATH", path.into()), ("HOME", home.unwrap_or_else(|| "/".into())), ("LC_ALL", "C.UTF-8".into())]
+}
+
+/// A user that commands run as.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Account {
+    uid: u32,
+    gid: u32,
+    home: Option<String>,
+}
 
 /// How to start a command.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +92,13 @@ impl Launch<'_> {
     }
 }
 
+/// Marks all open files as close-on-exec so that commands do not inherit them. C libraries do not set that flag on
+/// their netlink sockets. The call fails on kernels before 5.11, where a command may therefore inherit them.
+pub(crate) fn set_cloexec_on_all_files() {
+    // SAFETY: the call takes no pointer, and with this flag it closes nothing.
+    let _ = unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
+}
+
 /// Returns the user and group IDs to switch to, or `None` to keep the agent's own.
 fn identity(user: Option<&str>) -> Result<Option<(u32, u32)>, String> {
     let own = geteuid();
@@ -70,7 +106,7 @@ fn identity(user: Option<&str>) -> Result<Option<(u32, u32)>, String> {
         return Ok(None);
     }
     let user = user.unwrap_or(USER);
-    let (uid, gid) = look_up_user(user)?;
+    let Account { uid, gid, .. } = look_up_user(user)?;
     match (uid == own.as_raw(), own.is_root()) {
         (true, _) => Ok(None),
         (false, true) => Ok(Some((uid, gid))),
@@ -78,14 +114,14 @@ fn identity(user: Option<&str>) -> Result<Option<(u32, u32)>, String> {
     }
 }
 
-/// Returns the user ID and group ID with which a command runs as `user`.
+/// Returns the account with which a command runs as `user`.
 ///
 /// Only `/etc/passwd` is read, because lookups in other user databases may hang.
 ///
 /// # Errors
 ///
 /// Returns a message for the operator if the file cannot be read or does not list the name.
-pub fn look_up_user(user: &str) -> Result<(u32, u32), String> {
+pub fn look_up_user(user: &str) -> Result<Account, String> {
     let users =
         fs::read_to_string("/etc/passwd").map_err(|e| format!("cannot read /etc/passwd: {}", io_text(&e)))?;
     find_user(&users, user).ok_or_else(|| {
@@ -94,14 +130,15 @@ pub fn look_up_user(user: &str) -> Result<(u32, u32), String> {
 }
 
 /// Looks up a user by name or numeric ID in the contents of `/etc/passwd`.
-fn find_user(users: &str, user: &str) -> Option<(u32, u32)> {
+fn find_user(users: &str, user: &str) -> Option<Account> {
     let number = user.parse().ok();
     let known = users.lines().find_map(|line| {
         let mut fields = line.split(':');
         let (name, uid, gid) = (fields.next()?, fields.nth(1)?.parse().ok()?, fields.next()?.parse().ok()?);
-        (name == user || number == Some(uid)).then_some((uid, gid))
+        let home = fields.nth(1).filter(|home| !home.is_empty());
+        (name == user || number == Some(uid)).then(|| Account { uid, gid, home: home.map(Into::into) })
     });
-    known.or(number.map(|uid| (uid, NOGROUP)))
+    known.or(number.map(|uid| Account { uid, gid: NOGROUP, home: None }))
 }
 
 #[cfg(test)]
@@ -109,12 +146,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn path_of_the_unit_comes_first_and_is_completed() {
+        assert_eq!(
+            command_path(Some("/snap/bin::.:/usr/bin".into())),
+            "/snap/bin:/usr/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/sbin:/bin"
+        );
+    }
+
+    #[test]
     fn users_are_found_by_name_and_number() {
         let users =
-            "root:x:0:0:root:/root:/bin/sh\nbroken\nnobody:x:65534:65533:nobody:/:/usr/sbin/nologin\n";
-        assert_eq!(find_user(users, "nobody"), Some((65534, 65533)));
-        assert_eq!(find_user(users, "65534"), Some((65534, 65533)));
-        assert_eq!(find_user(users, "1234"), Some((1234, NOGROUP)));
+            "root:x:0:0:root:/root:/bin/sh\nbroken\nnobody:x:65534:65533:nobody:/none:/usr/sbin/nologin\n";
+        let nobody = Some(Account { uid: 65534, gid: 65533, home: Some("/none".into()) });
+        assert_eq!(find_user(users, "nobody"), nobody);
+        assert_eq!(find_user(users, "65534"), nobody);
+        assert_eq!(find_user(users, "1234"), Some(Account { uid: 1234, gid: NOGROUP, home: None }));
         assert_eq!(find_user(users, "x"), None);
     }
 }

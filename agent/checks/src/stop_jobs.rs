@@ -13,6 +13,7 @@ use rustix::process::{Pid, getpgid};
 
 use crate::clock::Deadline;
 use crate::exec::{self, CommandInput};
+use crate::failure::Failure;
 use crate::sandbox::is_systemd_unit;
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -30,7 +31,7 @@ pub(crate) async fn keep_unblocking(group: Pid) -> Infallible {
     }
 }
 
-async fn unblock(group: Pid) -> Result<(), String> {
+async fn unblock(group: Pid) -> Result<(), Failure> {
     for name in command_lines(group).iter().flat_map(|line| units_to_stop(line)) {
         // The hook may use an alias, or leave out `.service`.
         let unit = systemctl(&["show", "--property=Id", "--value", "--", name]).await?;
@@ -78,7 +79,7 @@ fn stop_job<'a>(jobs: &'a str, state: &str) -> Option<&'a str> {
 }
 
 /// Runs systemctl and returns the start of its output.
-async fn systemctl(arguments: &[&str]) -> Result<String, String> {
+async fn systemctl(arguments: &[&str]) -> Result<String, Failure> {
     let command: Vec<String> = ["systemctl"].iter().chain(arguments).map(|word| (*word).to_owned()).collect();
     let (clock, mut lingering) = (Deadline::start(SYSTEMCTL_TIMEOUT), None);
     let output =

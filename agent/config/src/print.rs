@@ -277,7 +277,7 @@ fn kind(out: &mut Flow, kind: &CheckKind) {
             out.key("type", if tls.is_some() { "https" } else { "http" });
             out.key("path", quoted(path));
             out.some("host", host.as_deref().map(quoted));
-            out.some("status", statuses(status));
+            out.some("status", one_or_more(status, status_range));
             out.some("header", header.as_ref().map(|(name, value)| quoted(&format!("{name}: {value}"))));
             out.some("body", body.as_deref().map(quoted));
             out.some("digest", digest.as_deref().map(quoted));
@@ -289,7 +289,7 @@ fn kind(out: &mut Flow, kind: &CheckKind) {
             out.key("type", "dns");
             out.key("query", quoted(query));
             out.some("record", (*record != RecordType::A).then_some(record));
-            out.some("rcode", (*rcode != Rcode::NoError).then_some(rcode));
+            out.some("rcode", one_or_more(rcode, Rcode::to_string).filter(|_| *rcode != [Rcode::NoError]));
             out.some("answer", answer.as_deref().map(quoted));
         }
         CheckKind::Udp { send, reply } => {
@@ -318,16 +318,19 @@ fn kind(out: &mut Flow, kind: &CheckKind) {
     }
 }
 
-/// Formats the expected status codes. A single entry is not wrapped in a list, to match older versions.
-fn statuses(statuses: &[RangeInclusive<u16>]) -> Option<String> {
-    let one = |range: &RangeInclusive<u16>| match (range.start(), range.end()) {
+fn status_range(range: &RangeInclusive<u16>) -> String {
+    match (range.start(), range.end()) {
         (first, last) if first == last => first.to_string(),
         (first, last) => format!("{first}-{last}"),
-    };
-    match statuses {
+    }
+}
+
+/// Formats the values of a key that takes one or a list. A single one is not wrapped in a list, to match older versions.
+fn one_or_more<T>(values: &[T], format: fn(&T) -> String) -> Option<String> {
+    match values {
         [] => None,
-        [range] => Some(one(range)),
-        several => Some(list(several.iter().map(one))),
+        [one] => Some(format(one)),
+        several => Some(list(several.iter().map(format))),
     }
 }
 

@@ -366,6 +366,10 @@ pub(crate) static SERVICE_HOST: Section = Section {
     synonyms: &[("host", "name"), ("hostname", "name"), ("priority", "weight")],
 };
 
+const RCODE: Type = Keywords(words::<Rcode>);
+pub(crate) const RCODE_NAMES: &str =
+    "one of `NOERROR`, `FORMERR`, `SERVFAIL`, `NXDOMAIN`, `NOTIMP`, `REFUSED`, `NOTAUTH`";
+
 pub(crate) static CHECK: Section = Section {
     place: "under `check`",
     keys: &[
@@ -397,11 +401,7 @@ pub(crate) static CHECK: Section = Section {
             Keywords(words::<RecordType>),
             "one of `A`, `AAAA`, `SOA`, `NS`, `MX`, `TXT`, `PTR`, `CNAME`, `SRV`",
         ),
-        optional(
-            "rcode",
-            Keywords(words::<Rcode>),
-            "one of `NOERROR`, `FORMERR`, `SERVFAIL`, `NXDOMAIN`, `NOTIMP`, `REFUSED`, `NOTAUTH`",
-        ),
+        optional("rcode", AnyOf(&[RCODE, List(&RCODE, Rcode::ALL.len())]), RCODE_NAMES),
         optional("answer", Text, "the record data, as a single line of 1 to 1024 bytes"),
         optional("ca", Text, "the path of a PEM file with the certificates to trust"),
         optional("verify", Boolean, "`true` or `false`"),
@@ -414,7 +414,7 @@ pub(crate) static CHECK: Section = Section {
         ),
         optional("user", Text, "a user name or numeric user ID"),
         optional("interval", Millis(100, HOUR), "a duration from {min} to {max}"),
-        optional("timeout", Millis(10, HOUR), "a duration from {min} up to `interval`"),
+        optional("timeout", Millis(10, HOUR), "a duration from {min} to {max}"),
         optional("fall", Integer(1, 100), "an integer from {min} to {max}"),
         optional("rise", Integer(1, 100), "an integer from {min} to {max}"),
         optional("feedback", Boolean, "`true` or `false`"),

@@ -37,7 +37,7 @@ fn check(kind: CheckKind, port: Option<u16>) -> Check {
 }
 
 fn dns_check(query: &str) -> CheckKind {
-    CheckKind::Dns { query: query.into(), record: RecordType::A, rcode: Rcode::NoError, answer: None }
+    CheckKind::Dns { query: query.into(), record: RecordType::A, rcode: vec![Rcode::NoError], answer: None }
 }
 
 fn http_check(path: &str) -> CheckKind {
@@ -553,16 +553,16 @@ fn parses_every_check_type() {
         CheckKind::Dns {
             query: "v6.example.org".into(),
             record: RecordType::Aaaa,
-            rcode: Rcode::NoError,
+            rcode: vec![Rcode::NoError],
             answer: Some("2001:db8::1".into()),
         }
     );
     assert_eq!(
-        read("{ type: dns, query: no.example.org, rcode: NXDOMAIN }"),
+        read("{ type: dns, query: no.example.org, rcode: [NXDOMAIN, REFUSED] }"),
         CheckKind::Dns {
             query: "no.example.org".into(),
             record: RecordType::A,
-            rcode: Rcode::NxDomain,
+            rcode: vec![Rcode::NxDomain, Rcode::Refused],
             answer: None
         }
     );

@@ -103,10 +103,10 @@ fn http_check() -> BoxedStrategy<CheckKind> {
 fn dns_check() -> BoxedStrategy<CheckKind> {
     let query = prop_oneof!["[a-zA-Z0-9_-]{1,63}(\\.[a-zA-Z0-9_-]{1,63}){0,2}\\.?", Just(".".to_owned())];
     let answer = option::of((address(), line_of_text()));
-    (query, keyword::<RecordType>(), keyword::<Rcode>(), answer)
+    (query, keyword::<RecordType>(), vec(keyword::<Rcode>(), 1..3), answer)
         .prop_map(|(query, record, rcode, answer)| {
             let answer =
-                answer.filter(|_| rcode == Rcode::NoError).map(|(address, text)| match (record, address) {
+                answer.filter(|_| rcode == [Rcode::NoError]).map(|(address, text)| match (record, address) {
                     (RecordType::A, IpAddr::V4(v4)) => v4.to_string(),
                     (RecordType::A, IpAddr::V6(_)) => "192.0.2.1".to_owned(),
                     (RecordType::Aaaa, IpAddr::V6(v6)) => v6.to_string(),
@@ -169,7 +169,7 @@ fn check(of_servers: bool) -> BoxedStrategy<Check> {
             },
             kind,
             interval: Duration::from_millis(interval),
-            timeout: Duration::from_millis(timeout.min(interval)),
+            timeout: Duration::from_millis(timeout),
             fall,
             rise,
         })

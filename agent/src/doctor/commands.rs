@@ -7,11 +7,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use nix::net::if_::if_nametoindex;
-use onemac_checks::{COMMAND_PATH, is_unaffected, look_up_user};
+use onemac_checks::{is_unaffected, look_up_user};
 use onemac_config::{CheckKind, Service};
 use onemac_import::scripts::{Analysis, CannotRun, File, INSTALL_DROP_IN, analyse};
 
-use super::unit::Unit;
+use super::unit::{Unit, search_path};
 use super::{Report, Site};
 use crate::config::instance::names;
 
@@ -146,7 +146,7 @@ pub fn find_program(name: &str) -> Option<File> {
     if name.contains('/') {
         return inspect(&Path::new("/").join(name));
     }
-    COMMAND_PATH.split(':').find_map(|directory| inspect(&Path::new(directory).join(name)))
+    search_path().split(':').find_map(|directory| inspect(&Path::new(directory).join(name)))
 }
 
 fn inspect(path: &Path) -> Option<File> {

@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use onemac_checks::{COMMAND_ENVIRONMENT, Job, Launch, Target, check_once};
+use onemac_checks::{Job, Launch, Target, check_once, command_environment};
 use onemac_config::CheckKind;
 use onemac_decisions::health::check_applies_to_host;
 
 use super::commands::{self, check_name, drop_in_advice};
-use super::unit::Unit;
+use super::unit::{Unit, search_path};
 use super::{Report, Site};
 use crate::util::addresses;
 
@@ -100,7 +100,7 @@ async fn run_in_unit(
             .into();
     words.extend(unit.restrictions.iter().map(|setting| format!("--property={setting}")));
     let mut inner: Vec<String> = ["--", "/usr/bin/env", "-i"].map(String::from).into();
-    inner.extend(COMMAND_ENVIRONMENT.map(|(name, value)| format!("{name}={value}")));
+    inner.extend(command_environment(user, search_path()).map(|(name, value)| format!("{name}={value}")));
     inner.extend(target.addresses.first().map(|address| format!("SERVER_ADDRESS={address}")));
     inner.push(format!("SERVER_PORT={}", target.port));
     inner.extend(["timeout".into(), "--kill-after=1".into(), target.timeout.as_secs_f64().to_string()]);
@@ -113,7 +113,7 @@ async fn run_in_unit(
         check_once(&kind, &Target { timeout: target.timeout + SYSTEMD_TIMEOUT, ..target.clone() }).await;
     result.map_err(|failure| match failure.to_string() {
         // This is the exit status of timeout(1).
-        text if start.elapsed() >= target.timeout && text.starts_with("exited with status 124") => {
+        text if start.elapsed() >= target.timeout && failure.exit_code() == Some(124) => {
             format!("did not finish within {} ms", target.timeout.as_millis())
         }
         text => text,

@@ -3,8 +3,9 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::sync::LazyLock;
 
-use onemac_checks::UNRESTRICTED;
+use onemac_checks::{UNRESTRICTED, command_path};
 
 use crate::config::instance::names;
 
@@ -36,6 +37,17 @@ pub struct Unit {
     pub restrictions: Vec<String>,
     /// Whether the drop-in for scripts is installed.
     pub has_drop_in: bool,
+    /// The `PATH` that the unit sets, if any.
+    path: Option<String>,
+}
+
+/// Returns the `PATH` that the agent gives to commands. Without a unit, it is assumed to be started from this shell.
+pub fn search_path() -> &'static str {
+    static PATH: LazyLock<String> = LazyLock::new(|| {
+        let default = || assigned_path(systemctl(&["show-environment"])?.lines());
+        command_path(Unit::read().map(|unit| unit.path.or_else(default).unwrap_or_default()))
+    });
+    &PATH
 }
 
 impl Unit {
@@ -44,12 +56,12 @@ impl Unit {
         let is_booted = Path::new("/run/systemd/system").exists();
         let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/net")).ok();
         let is_elsewhere = namespace("1").is_some_and(|init| Some(init) != namespace("self"));
-        (is_booted && !is_elsewhere).then(|| systemctl("cat"))?.map(|text| Self::parse(&text))
+        (is_booted && !is_elsewhere).then(|| query_unit("cat"))?.map(|text| Self::parse(&text))
     }
 
     /// Whether the unit starts at boot.
     pub fn is_enabled() -> bool {
-        systemctl("is-enabled").is_some_and(|state| state.trim() == "enabled")
+        query_unit("is-enabled").is_some_and(|state| state.trim() == "enabled")
     }
 
     /// Whether ordinary scripts are likely to fail in the unit.
@@ -58,11 +70,17 @@ impl Unit {
     }
 
     fn parse(text: &str) -> Self {
-        let mut unit = Unit::default();
+        let (mut unit, mut environment_files) = (Unit::default(), String::new());
         for (key, value) in text.lines().filter_map(|line| line.split_once('=')) {
             let (key, value) = (key.trim(), value.trim());
             unit.has_drop_in |=
                 key == "Environment" && value.contains(&format!("{}={}", UNRESTRICTED.0, UNRESTRICTED.1));
+            if key == "Environment" {
+                unit.path = assigned_path(value.split_whitespace()).or(unit.path);
+            } else if key == "EnvironmentFile" {
+                environment_files +=
+                    &(fs::read_to_string(value.trim_start_matches('-')).unwrap_or_default() + "\n");
+            }
             if !SANDBOX.iter().any(|start| key.starts_with(start)) {
                 continue;
             }
@@ -75,14 +93,23 @@ impl Unit {
                 unit.restrictions.push(format!("{key}={value}"));
             }
         }
+        unit.path = assigned_path(environment_files.lines()).or(unit.path);
         unit
     }
 }
 
-/// Runs a systemctl command for the agent's unit, and returns its output if it succeeds.
-fn systemctl(verb: &str) -> Option<String> {
-    let output =
-        Command::new("systemctl").args([verb, "--", &format!("{}.service", names().unit)]).output().ok()?;
+/// Returns the last value that these assignments give to `PATH`.
+fn assigned_path<'a>(assignments: impl DoubleEndedIterator<Item = &'a str>) -> Option<String> {
+    assignments.rev().find_map(|it| it.replace(['"', '\''], "").trim().strip_prefix("PATH=").map(Into::into))
+}
+
+fn query_unit(verb: &str) -> Option<String> {
+    systemctl(&[verb, "--", &format!("{}.service", names().unit)])
+}
+
+/// Runs systemctl, and returns its output if it succeeds.
+fn systemctl(arguments: &[&str]) -> Option<String> {
+    let output = Command::new("systemctl").args(arguments).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -105,6 +132,17 @@ mod tests {
             (unit.is_sandboxed(), unit.restrictions),
             (true, expected.into_iter().map(String::from).collect())
         );
+    }
+
+    #[test]
+    fn finds_the_path_that_the_unit_sets() {
+        assert_eq!(Unit::parse(UNIT).path, None);
+        let unit = format!("{UNIT}Environment=A=1 \"PATH=/opt/bin:/bin\" MANPATH=/a\n{DROP_IN}");
+        assert_eq!(Unit::parse(&unit).path.unwrap(), "/opt/bin:/bin");
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, "PATH='/snap/bin'\n# PATH=/old\n").unwrap();
+        let unit = format!("EnvironmentFile=-{}\n{unit}", file.path().display());
+        assert_eq!(Unit::parse(&unit).path.unwrap(), "/snap/bin");
     }
 
     #[test]

@@ -2,7 +2,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use hickory_proto::op::{Message, OpCode, Query, ResponseCode};
-use hickory_proto::rr::rdata::{A, NS, SOA};
+use hickory_proto::rr::rdata::{A, MX, NS, SOA};
 use hickory_proto::rr::{Name, RData, Record};
 use onemac_checks::{Target, check_once};
 use onemac_config::{CheckKind, Protocol, Rcode, RecordType};
@@ -15,7 +15,12 @@ const ADDRESS: A = A::new(192, 0, 2, 7);
 
 fn check(answer: Option<&str>) -> CheckKind {
     let answer = answer.map(ToOwned::to_owned);
-    CheckKind::Dns { query: "Example.org".to_owned(), record: RecordType::A, rcode: Rcode::NoError, answer }
+    CheckKind::Dns {
+        query: "Example.org".to_owned(),
+        record: RecordType::A,
+        rcode: vec![Rcode::NoError],
+        answer,
+    }
 }
 
 fn target(port: u16, protocols: &[Protocol], timeout: Duration) -> Target {
@@ -119,13 +124,37 @@ async fn reports_unexpected_response_code() {
         ]
     };
     assert_eq!(failure_message(&check(None), failing, LONG).await, "returned SERVFAIL instead of NOERROR");
-    let wanted = CheckKind::Dns {
+    let accepting = |rcode: &[Rcode]| CheckKind::Dns {
         query: "example.org".to_owned(),
         record: RecordType::Soa,
-        rcode: Rcode::ServFail,
+        rcode: rcode.into(),
         answer: None,
     };
-    assert_eq!(failure_message(&wanted, failing, LONG).await, "");
+    assert_eq!(failure_message(&accepting(&[Rcode::Refused, Rcode::ServFail]), failing, LONG).await, "");
+    assert_eq!(
+        failure_message(&accepting(&[Rcode::NoError, Rcode::Refused]), failing, LONG).await,
+        "returned SERVFAIL instead of NOERROR or REFUSED"
+    );
+}
+
+#[tokio::test]
+async fn international_name_matches_in_either_spelling() {
+    let respond = |question: &Message| {
+        let mut response = answer(question, ADDRESS);
+        response.answers[0].data =
+            RData::MX(MX::new(10, Name::from_ascii("mx.xn--bcher-kva.example.").unwrap()));
+        vec![response.to_vec().unwrap()]
+    };
+    for (data, matches) in [
+        ("10 mx.xn--bcher-kva.example", true),
+        ("10 MX.XN--BCHER-KVA.example.", true),
+        ("10 mx.bücher.example", true),
+        ("10 mx.xn--mnchen-3ya.example", false),
+    ] {
+        let (query, answer) = ("example.org".to_owned(), Some(data.to_owned()));
+        let check = CheckKind::Dns { query, record: RecordType::Mx, rcode: vec![Rcode::NoError], answer };
+        assert_eq!(failure_message(&check, respond, LONG).await.is_empty(), matches, "{data}");
+    }
 }
 
 /// Returns messages that do not match the query: one with a different ID, one with a different name, a query, and

@@ -48,6 +48,7 @@ async fn wait_for_exit(process: i32) {
 async fn reports_exit_status_and_end_of_output() {
     assert_eq!(failure_message("echo all is well", LONG).await, "");
     assert_eq!(failure_message("exit 3", LONG).await, "exited with status 3");
+    assert_eq!(check_once(&exec("exit 3", None), &target(LONG)).await.unwrap_err().exit_code(), Some(3));
     assert_eq!(
         failure_message("echo out; echo error >&2; exit 2", LONG).await,
         "exited with status 2: out error"
@@ -94,11 +95,9 @@ async fn runs_unprivileged_with_minimal_environment_and_no_inherited_files() {
     } else {
         assert_ne!(who, "exited with status 1: root");
     }
-    let environment = failure_message("tr '\\0' ' ' </proc/self/environ; exit 1", LONG).await;
-    let words = environment.strip_prefix("exited with status 1: ").unwrap().split(' ');
-    let mut names: Vec<_> = words.map(|word| word.split('=').next().unwrap()).collect();
-    names.sort_unstable();
-    assert_eq!(names, ["LC_ALL", "PATH"]);
+    let names = failure_message("tr '\\0' '\\n' </proc/$$/environ | cut -d= -f1 | sort; exit 1", LONG).await;
+    assert_eq!(names, "exited with status 1: HOME LC_ALL PATH");
+    assert_eq!(failure_message("getent passwd $(id -u) | cut -d: -f6 | grep -Fx \"$HOME\"", LONG).await, "");
     assert_eq!(
         failure_message("readlink /proc/self/fd/0; pwd; exit 1", LONG).await,
         "exited with status 1: /dev/null /"

@@ -34,7 +34,7 @@ fn checks_expecting_response() -> [CheckKind; 5] {
     let dns = CheckKind::Dns {
         query: "example.org".to_owned(),
         record: RecordType::A,
-        rcode: Rcode::NoError,
+        rcode: vec![Rcode::NoError],
         answer: None,
     };
     [

@@ -59,11 +59,44 @@ async fn accepts_2xx_and_3xx_by_default() {
     assert_eq!(failure_message(&check(), OK).await, "");
     assert_eq!(failure_message(&check(), "HTTP/1.1 301 Moved Permanently").await, "");
     assert_eq!(failure_message(&check(), "HTTP/1.0 204 No Content").await, "");
-    assert_eq!(failure_message(&check(), "HTTP/1.1 404 Not Found").await, "returned 404 Not Found");
     assert_eq!(
         failure_message(&check(), "HTTP/1.1 503 Service Unavailable").await,
         "returned 503 Service Unavailable"
     );
+}
+
+#[tokio::test]
+async fn client_error_suggests_host_unless_it_is_set() {
+    let head = "HTTP/1.1 404 Not Found";
+    assert_eq!(
+        failure_message(&check(), head).await,
+        "returned 404 Not Found; try `host` with the site's name"
+    );
+    let named = Check { host: Some("www.example"), ..check() };
+    assert_eq!(failure_message(&named, head).await, "returned 404 Not Found");
+}
+
+#[tokio::test]
+async fn accepts_obsolete_header_syntax() {
+    let check = Check { header: Some(("x-state", "up and ready")), ..check() };
+    assert_eq!(failure_message(&check, "HTTP/1.1 200 OK\r\nX-State: up\r\n\tand ready").await, "");
+    assert_eq!(failure_message(&check, "HTTP/1.1 200 OK\r\nX-State : up and ready").await, "");
+}
+
+#[tokio::test]
+async fn accepts_complete_response_of_server_that_never_reads() {
+    for (response, expected) in [
+        ("HTTP/1.1 200 OK\r\n\r\nok", ""),
+        ("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", ""),
+        ("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok", "connection closed"),
+    ] {
+        let port = serve(move |mut stream| async move {
+            // The unread request turns the close into a reset.
+            stream.peek(&mut [0]).await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
+        });
+        assert_eq!(failure(&check().kind(None), &target(port.await, LONG)).await, expected, "{response}");
+    }
 }
 
 #[tokio::test]

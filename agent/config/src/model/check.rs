@@ -17,7 +17,7 @@ pub struct Check {
     pub port: Option<u16>,
     /// Time between attempts, 100 ms to 1 h.
     pub interval: Duration,
-    /// Time after which an attempt fails, from 10 ms to `interval`.
+    /// Time after which an attempt fails, 10 ms to 1 h. An attempt that outlasts `interval` delays the next one.
     pub timeout: Duration,
     /// Number of consecutive failures after which the server is unhealthy, 1 to 100.
     pub fall: u8,
@@ -93,8 +93,8 @@ pub enum CheckKind {
         query: String,
         /// The record type to query.
         record: RecordType,
-        /// Response code that counts as healthy.
-        rcode: Rcode,
+        /// Response codes that count as healthy. There is at least one.
+        rcode: Vec<Rcode>,
         /// The data that at least one answer record must have. Addresses are in canonical text form.
         answer: Option<String>,
     },

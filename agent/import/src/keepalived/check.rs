@@ -195,7 +195,7 @@ impl Reader<'_> {
                     return None;
                 };
                 let query = value("name").unwrap_or_else(|| ".".into());
-                CheckKind::Dns { query, record, rcode: Rcode::NoError, answer: None }
+                CheckKind::Dns { query, record, rcode: vec![Rcode::NoError], answer: None }
             }
             _ => {
                 let path = check.get("misc_path").unwrap_or(check);

@@ -4,12 +4,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
+use super::one_or_more;
 use crate::bytes::BytePattern;
 use crate::fields::Fields;
 use crate::keywords::{Keyword, Rcode, RecordType};
 use crate::model::{CheckKind, ClientCertificate, TlsOptions};
 use crate::problem::Sink;
 use crate::read::{argv, name, optional, path};
+use crate::schema::RCODE_NAMES;
 use crate::slot::Slot;
 use crate::tree::Value;
 
@@ -173,7 +175,9 @@ struct Http {
 
 fn http(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<Http> {
     let path = optional(check.get("path"), "/".to_owned(), |slot| url_path(slot, sink));
-    let status = optional(check.get("status"), Vec::new(), |slot| statuses(slot, sink));
+    let status = optional(check.get("status"), Vec::new(), |slot| {
+        one_or_more(slot, "a status from {min} to {max}, or a range such as `200-299`", status, sink)
+    });
     let header = optional(check.get("header"), None, |slot| header(slot, sink).map(Some));
     let body = optional(check.get("body"), None, |slot| line_of_text(slot, sink).map(Some));
     let digest = optional(check.get("digest"), None, |slot| digest(slot, sink).map(Some));
@@ -201,16 +205,7 @@ fn bytes(slot: &Slot<'_>, sink: &mut Sink) -> Option<BytePattern> {
     bytes
 }
 
-/// Reads a status code, a range, or a list of them.
-fn statuses(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<RangeInclusive<u16>>> {
-    if !matches!(slot.node.value, Value::List(_)) {
-        return status(slot, sink).map(|status| vec![status]);
-    }
-    let entries = slot.list("a status from {min} to {max}, or a range such as `200-299`", sink)?;
-    let read: Vec<_> = entries.iter().filter_map(|entry| status(entry, sink)).collect();
-    (read.len() == entries.len()).then_some(read)
-}
-
+/// Reads a status code or a range of them.
 fn status(slot: &Slot<'_>, sink: &mut Sink) -> Option<RangeInclusive<u16>> {
     if let Value::Scalar { text, .. } = &slot.node.value
         && let Some((first, last)) = text.split_once('-')
@@ -281,9 +276,11 @@ fn dns(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<CheckK
         let [a, b, c, d] = address.octets();
         slot.report_invalid_text(sink, query).did_you_mean(format_args!("{d}.{c}.{b}.{a}.in-addr.arpa"));
     }
-    let rcode = optional(check.get("rcode"), Rcode::NoError, |slot| slot.keyword(sink));
+    let rcode = optional(check.get("rcode"), vec![Rcode::NoError], |slot| {
+        one_or_more(slot, RCODE_NAMES, |slot, sink| slot.keyword(sink), sink)
+    });
     let answer = optional(check.get("answer"), None, |slot| {
-        if let Some(rcode) = rcode.filter(|rcode| *rcode != Rcode::NoError) {
+        if let Some(rcode) = rcode.iter().flatten().find(|rcode| **rcode != Rcode::NoError) {
             slot.conflict(sink, format_args!("has no effect with `rcode: {rcode}`"))
                 .hint("use `rcode: NOERROR`, or remove `answer`");
         }

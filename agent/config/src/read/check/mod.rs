@@ -29,12 +29,22 @@ const DEFAULT: Check = Check::new(CheckKind::Tcp);
 
 /// Reads a service's `check`, which is one check or a list of them.
 pub(super) fn read_all(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<Vec<Check>> {
+    one_or_more(slot, "a mapping with at least `type`", |slot, sink| read(slot, owner, sink), sink)
+}
+
+/// Reads one value or a list of them. `expected` describes an entry of the list.
+fn one_or_more<T>(
+    slot: &Slot<'_>,
+    expected: &'static str,
+    read: impl Fn(&Slot<'_>, &mut Sink) -> Option<T>,
+    sink: &mut Sink,
+) -> Option<Vec<T>> {
     if !matches!(slot.node.value, Value::List(_)) {
-        return read(slot, owner, sink).map(|check| vec![check]);
+        return read(slot, sink).map(|value| vec![value]);
     }
-    let entries = slot.list("a mapping with at least `type`", sink)?;
-    let checks: Vec<Check> = entries.iter().filter_map(|entry| read(entry, owner, sink)).collect();
-    (checks.len() == entries.len()).then_some(checks)
+    let entries = slot.list(expected, sink)?;
+    let values: Vec<T> = entries.iter().filter_map(|entry| read(entry, sink)).collect();
+    (values.len() == entries.len()).then_some(values)
 }
 
 /// Reads one check.
@@ -81,23 +91,13 @@ pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Optio
     })
 }
 
-/// Reads the interval and the timeout, which must not exceed the interval.
+/// Reads the interval and the timeout, whose default is at most the interval.
 fn times(check: &Fields<'_>, sink: &mut Sink) -> (Option<Duration>, Option<Duration>) {
     let interval = optional(check.get("interval"), DEFAULT.interval, |slot| slot.duration(sink));
     let timeout =
         optional(check.get("timeout"), DEFAULT.timeout.min(interval.unwrap_or(DEFAULT.timeout)), |slot| {
             slot.duration(sink)
         });
-    if let (Some(slot), Some(timeout), Some(interval)) = (check.get("timeout"), timeout, interval)
-        && timeout > interval
-    {
-        use crate::duration::print;
-        slot.report_invalid(
-            sink,
-            format_args!("is {}, longer than the interval of {}", print(timeout), print(interval)),
-        )
-        .expected("a timeout no longer than the interval, so that checks do not overlap");
-    }
     (interval, timeout)
 }
 
