@@ -65,8 +65,8 @@ fi
 %license /usr/share/licenses/onemac
 
 %changelog
-* Wed Dec 30 2026 onemac maintainers <onemac@example.org> - 0.4.0-1
+* Thu Dec 31 2026 onemac maintainers <onemac@example.org> - 0.4.0-1
 - See /usr/share/doc/onemac/changelog.gz.
 
-* Sun Dec 27 2026 onemac maintainers <onemac@example.org> - 0.3.0-1
+* Wed Dec 30 2026 onemac maintainers <onemac@example.org> - 0.3.0-1
 - See /usr/share/doc/onemac/changelog.gz.

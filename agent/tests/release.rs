@@ -31,6 +31,27 @@ fn binary_package_and_changelog_have_the_same_version() {
     assert!(first.starts_with(&format!("onemac ({version}-")), "debian/changelog begins with {first}");
 }
 
+#[test]
+fn packages_have_the_release_dates_of_the_changelog() {
+    const MONTHS: [&str; 12] =
+        ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
+    let [changelog, debian, spec] =
+        ["CHANGELOG.md", "agent/debian/changelog", "packaging/onemac.spec"].map(read);
+    let releases: Vec<_> =
+        changelog.lines().filter_map(|line| line.strip_prefix("## [")?.split_once("] - ")).collect();
+    assert!(releases.len() >= 3);
+    for (version, date) in releases {
+        let (year, month, day) = (&date[..4], MONTHS[date[5..7].parse::<usize>().unwrap() - 1], &date[8..]);
+        let (_, entry) = debian.split_once(&format!("onemac ({version}-")).unwrap();
+        let signature = entry.lines().find(|line| line.starts_with(" -- ")).unwrap();
+        assert!(signature.contains(&format!("{day} {month} {year}")), "{version} is from {date}:{signature}");
+        // The first releases had no RPM.
+        for line in spec.lines().filter(|line| line.contains(&format!(" - {version}-"))) {
+            assert!(line.contains(&format!("{month} {day} {year}")), "{version} is from {date}: {line}");
+        }
+    }
+}
+
 /// The package installs every example at the path that the manual links to.
 #[test]
 fn package_includes_every_example() {
