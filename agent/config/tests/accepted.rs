@@ -2,14 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
-mod common;
-
 use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use common::{TWO_HOSTS, accept};
+use crate::common::{TWO_HOSTS, accept};
 use onemac_config::{
     Affinity, AllFailed, Backends, Check, CheckKind, ClusterConfig, Engine, Flag, Gateway, Host, Link,
     Method, Metrics, Netmask, Partition, PortRange, Protocol, Quorum, Rcode, RecordType, Scheduler, Server,

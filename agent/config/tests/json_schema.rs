@@ -3,15 +3,13 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
-mod validator;
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use crate::validator::{accepts, to_json};
 use onemac_config::{json_schema, parse};
 use serde_json::{Value, json};
-use validator::{accepts, to_json};
 
 const EVERY_KEY: &str = include_str!("every-key.yaml");
 

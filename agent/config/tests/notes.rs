@@ -1,8 +1,6 @@
 //! Tests the warnings that `onemac check` prints for valid configs.
 
-mod common;
-
-use common::{TWO_HOSTS, accept};
+use crate::common::{TWO_HOSTS, accept};
 
 /// Verifies the advice that `check` gives for each service.
 #[test]

@@ -5,9 +5,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
-mod common;
-
-use common::{TWO_HOSTS, accept};
+use crate::common::{TWO_HOSTS, accept};
 
 fn with_vips(vips: &str) -> String {
     TWO_HOSTS.replace("[192.0.2.53]", vips)

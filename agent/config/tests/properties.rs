@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
-mod validator;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -499,7 +497,7 @@ proptest! {
             }
         }
         let text = config.to_yaml();
-        prop_assert!(validator::accepts(&validator::to_json(&text)), "the JSON Schema rejects:\n{}", text);
+        prop_assert!(crate::validator::accepts(&crate::validator::to_json(&text)), "the JSON Schema rejects:\n{}", text);
         match parse("printed", &text) {
             Ok(read) => prop_assert_eq!(read, config),
             Err(problems) => prop_assert!(false, "{}\n{}", problems, text),
