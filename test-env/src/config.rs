@@ -2,8 +2,12 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use crate::topology::{addr, gossip_v4, host_v4};
+
+/// The lease of a lab, unless its plan sets another. A busy test machine may not renew the default of 800 ms in time.
+pub const LAB_LEASE: Duration = Duration::from_secs(3);
 
 /// A cluster configuration. Keys that are `None` or empty are omitted, so that the defaults get tested too.
 #[derive(Clone, Debug)]
@@ -18,7 +22,7 @@ pub struct ClusterConfig {
     pub lease: Option<String>,
     /// The hosts in the cluster.
     pub hosts: Vec<Member>,
-    /// Additional lines to append verbatim.
+    /// Additional lines to append verbatim. A `timing` key in them replaces `heartbeat` and `lease`.
     pub more: String,
 }
 
@@ -52,7 +56,7 @@ impl ClusterConfig {
             vips: vec![addr::VIP4.into(), addr::VIP6.into()],
             slices: 1024,
             heartbeat: None,
-            lease: None,
+            lease: Some(format!("{}s", LAB_LEASE.as_secs())),
             hosts,
             more: String::new(),
         }
@@ -71,12 +75,13 @@ impl fmt::Display for ClusterConfig {
         writeln!(out, "cluster: lab\nsecret_file: secret.key")?;
         let vips: Vec<String> = self.vips.iter().map(|vip| format!("\"{vip}\"")).collect();
         writeln!(out, "vips: [{}]\nslices: {}", vips.join(", "), self.slices)?;
-        if self.heartbeat.is_some() || self.lease.is_some() {
+        let has_own_timing = self.more.lines().any(|line| line.starts_with("timing:"));
+        if !has_own_timing && (self.heartbeat.is_some() || self.lease.is_some()) {
             writeln!(out, "timing:")?;
-        }
-        for (key, value) in [("heartbeat", &self.heartbeat), ("lease", &self.lease)] {
-            if let Some(value) = value {
-                writeln!(out, "  {key}: {value}")?;
+            for (key, value) in [("heartbeat", &self.heartbeat), ("lease", &self.lease)] {
+                if let Some(value) = value {
+                    writeln!(out, "  {key}: {value}")?;
+                }
             }
         }
         writeln!(out, "hosts:")?;

@@ -171,7 +171,7 @@ impl Fault {
     /// # Errors
     /// See [`Self::run`].
     pub fn run_and_inspect(&self, look: impl FnOnce(&Lab)) -> Result<Outcome> {
-        let plan = Plan::hosts(self.hosts);
+        let plan = Plan::hosts(self.hosts).default_timing();
         let lab = Lab::build(&if self.separate_gossip { plan.with_gossip_network() } else { plan })?;
         lab.start_responders()?;
         lab.start_agents()?;

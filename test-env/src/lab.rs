@@ -38,14 +38,21 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Returns a plan with `count` identical hosts and default settings.
+    /// Returns a plan with `count` identical hosts, a lease of [`crate::LAB_LEASE`] and otherwise default settings.
     #[must_use]
     pub fn hosts(count: u8) -> Self {
         let config = ClusterConfig::equal_hosts(count);
         Self { config, gossip_network: false, narrow_mtu: None, label: None }
     }
 
-    /// Sets the lease. This is useful when a busy machine might not renew the default lease in time.
+    /// Uses onemac's default heartbeat and lease, for benchmarks and for tests of those defaults.
+    #[must_use]
+    pub fn default_timing(mut self) -> Self {
+        (self.config.heartbeat, self.config.lease) = (None, None);
+        self
+    }
+
+    /// Sets the lease.
     #[must_use]
     pub fn lease(mut self, lease: &str) -> Self {
         self.config.lease = Some(lease.to_owned());

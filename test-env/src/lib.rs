@@ -73,7 +73,7 @@ pub use bridge::{FdbEntry, FdbWatch, Switch};
 pub use browser::Browser;
 pub use capture::{Capture, Frame};
 pub use cgroup::Cgroup;
-pub use config::{ClusterConfig, Member};
+pub use config::{ClusterConfig, LAB_LEASE, Member};
 pub use delivery_failure::{delivery_failures, has_warning};
 pub use failure::{LossOrDelay, SafetyViolation};
 pub use generation::generation;

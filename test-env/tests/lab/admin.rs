@@ -10,15 +10,16 @@ use nix::sys::signal::Signal;
 use onemac_test_env::dns::{Prober, Watch};
 use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::tcp::{ConnectionPool, Load};
-use onemac_test_env::{AgentOptions, ClusterConfig, Host, Lab, Plan, ensure_on_time, owned_slices, run};
+use onemac_test_env::{
+    AgentOptions, ClusterConfig, Host, LAB_LEASE, Lab, Plan, ensure_on_time, owned_slices, run,
+};
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Longest acceptable unplanned outage, which covers failure detection and a host rejoining.
+/// Longest acceptable unplanned outage. With the default timing, it covers failure detection and a host rejoining.
 const GAP: Duration = Duration::from_secs(5);
-/// Lease for tests in which a restart must complete before the lease expires. On a busy machine, a debug build of the
-/// agent takes a second to start.
-const RESTART_LEASE: &str = "3s";
+/// Longer than a joining host waits for peers that it does not hear.
+const JOIN_TIME: Duration = LAB_LEASE.saturating_mul(3);
 
 fn start_probing(lab: &Lab) -> Result<Watch> {
     Prober::new(lab.clients(), 40, 0).watch(Duration::from_millis(200))
@@ -115,7 +116,7 @@ fn starts_with_stale_config() -> Result<()> {
             Ok(said.contains("config-mismatch") && said.contains("h1, h2") && said.contains("hosts"))
         })?;
         wait_for(&lab, "the others to name it", || Ok(problems(lab.host(1))?.contains("h3")))?;
-        thread::sleep(Duration::from_secs(3));
+        thread::sleep(JOIN_TIME);
         ensure!(owns(third) == 0 && !problems(third)?.contains("outside the cluster"), "{}", third.status()?);
         ensure_served(watch, "an old file on h3", Duration::from_secs(1))?;
         crowd.wait_unbroken("an old file on h3", PATIENCE)?;
@@ -141,7 +142,7 @@ fn retired_machine_does_not_disrupt_cluster() -> Result<()> {
     let watch = start_probing(&lab)?;
     lab.host(1).start_agent()?;
     wait_for(&lab, "it to say why it waits", || Ok(problems(lab.host(1))?.contains("h3, h4")))?;
-    thread::sleep(GAP);
+    thread::sleep(JOIN_TIME);
     ensure!(owns(lab.host(1)) == 0 && problems(lab.host(3))?.contains("h1"));
     ensure_served(watch, "an old machine", GAP)
 }
@@ -151,7 +152,7 @@ fn retired_machine_does_not_disrupt_cluster() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn rolling_restart_with_incompatible_config() -> Result<()> {
-    let lab = start_cluster(3)?;
+    let lab = start_cluster_with(&Plan::hosts(3).default_timing())?;
     let watch = start_probing(&lab)?;
     let mut other = lab.config().clone();
     other.slices = 512;
@@ -186,7 +187,7 @@ fn cluster_recovers_when_stale_host_boots_first() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn simultaneous_restart_keeps_connections() -> Result<()> {
-    let lab = start_cluster_with(&Plan::hosts(3).lease(RESTART_LEASE))?;
+    let lab = start_cluster(3)?;
     let (crowd, watch) = (open_connections(&lab)?, start_probing(&lab)?);
     lab.hosts().iter().try_for_each(|host| host.signal_agent(Signal::SIGTERM))?;
     for host in lab.hosts() {
@@ -216,7 +217,7 @@ fn restart_of_last_live_host_keeps_connections() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn rejects_reload_that_would_cause_an_outage() -> Result<()> {
-    let lab = Lab::build(&Plan::hosts(4))?;
+    let lab = Lab::build(&Plan::hosts(4).default_timing())?;
     lab.start_nameservers()?;
     let (old, new) = (config_with_hosts(&lab, &["h1", "h2"]), config_with_hosts(&lab, &["h3", "h4"]));
     let write = |numbers: &[usize], config: &ClusterConfig| {
@@ -256,7 +257,7 @@ fn rejects_reload_that_would_cause_an_outage() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn hostname_change_keeps_host_identity() -> Result<()> {
-    let lab = start_cluster_with(&Plan::hosts(2).lease(RESTART_LEASE))?;
+    let lab = start_cluster(2)?;
     let host = lab.host(2);
     ensure!(host.stop_agent()?.success());
     host.start_agent_with(AgentOptions { by_machine_name: true, ..AgentOptions::default() })?;
@@ -278,7 +279,7 @@ fn renaming_hosts_one_at_a_time_keeps_clients_served() -> Result<()> {
 }
 
 fn renames_hosts() -> Result<()> {
-    let lab = start_cluster(3)?;
+    let lab = start_cluster_with(&Plan::hosts(3).default_timing())?;
     let mut renamed = lab.config().clone();
     renamed.hosts.iter_mut().for_each(|host| host.name += ".example.org");
     let watch = Prober::new(lab.clients(), 40, 0).watch(Duration::from_millis(100))?;
@@ -296,7 +297,7 @@ fn renames_hosts() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn apply_restores_accidentally_removed_host() -> Result<()> {
-    let lab = start_cluster_with(&Plan::hosts(3).lease("3s"))?;
+    let lab = start_cluster(3)?;
     let (connections, file) = (open_connections(&lab)?, lab.host(1).config_path().display().to_string());
     lab.host(1).write_config(&config_with_hosts(&lab, &["h1", "h2"]))?;
     ensure_output(lab.host(1), 0, &["apply", &file], &["removed hosts: h3", "is active"])?;
@@ -317,7 +318,7 @@ fn apply_restores_accidentally_removed_host() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn drained_host_serves_as_last_resort() -> Result<()> {
-    let lab = start_cluster(2)?;
+    let lab = start_cluster_with(&Plan::hosts(2).default_timing())?;
     let (one, two) = (lab.host(1), lab.host(2));
     ensure_output(one, 0, &["drain"], &["h1"])?;
     wait_for(&lab, "h2 to serve all", || Ok(owns(two) == 1024))?;
@@ -367,7 +368,7 @@ fn host_local_settings_may_differ() -> Result<()> {
 }
 
 fn changes_host_local_settings() -> Result<()> {
-    let lab = Lab::build(&Plan::hosts(3).lease(RESTART_LEASE))?;
+    let lab = Lab::build(&Plan::hosts(3))?;
     lab.start_nameservers()?;
     let own = "metrics: { listen: \"127.0.0.1:9946\" }\n";
     let write = |host: &Host, own: &str, weight: u32| {

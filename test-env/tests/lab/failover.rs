@@ -6,14 +6,56 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::dns::Prober;
-use onemac_test_env::{ArrivalCounters, Lab, Plan, addr, owned_slices};
+use onemac_test_env::dns::{Log, Prober};
+use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::{ArrivalCounters, LAB_LEASE, Lab, Plan, addr, ensure_on_time, owned_slices};
 
 const EVERY: Duration = Duration::from_millis(100);
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn prober(lab: &Lab) -> Prober {
     Prober::new(lab.clients(), 100, 100)
+}
+
+/// Returns how many of the queries that were sent after `time` got a reply.
+fn answered_after(log: &Log, time: Instant) -> usize {
+    let queries = log.clients.iter().flat_map(|client| &client.queries);
+    queries.filter(|query| query.sent > time && !query.replies.is_empty()).count()
+}
+
+/// A failover takes just over one lease. The bound leaves room for a busy machine, but not for a second timeout.
+fn fails_over_in_time(plan: &Plan) -> Result<()> {
+    let lab = Lab::start(plan)?;
+    let watch = Prober::new(lab.clients(), 20, 20).watch(EVERY)?;
+    sleep(EVERY * 3);
+    lab.host(1).power_off()?;
+    let cut = Instant::now();
+    lab.wait_settled()?;
+    sleep(LAB_LEASE / 2);
+    let log = watch.stop()?;
+    log.ensure_no_duplicates("during the failover")?;
+    let (time, affected) = log.recovery_time(cut).context("some clients were never served again")?;
+    ensure!(affected > 0, "h1 had no clients");
+    ensure_on_time!(time < LAB_LEASE * 3 / 2, "the failover took {time:?}, with a lease of {LAB_LEASE:?}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn takes_one_lease_in_a_pair() -> Result<()> {
+    retry_on_disturbance(|| fails_over_in_time(&Plan::hosts(2)))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn takes_one_lease_in_relay_mode() -> Result<()> {
+    retry_on_disturbance(|| fails_over_in_time(&Plan::hosts(2).link("relay")))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn takes_one_lease_with_three_hosts() -> Result<()> {
+    retry_on_disturbance(|| fails_over_in_time(&Plan::hosts(3)))
 }
 
 #[test]
@@ -131,24 +173,18 @@ fn cluster_starts_and_stops_under_load() -> Result<()> {
     lab.wait_served("with h4 alone", &["h4"])?;
     lab.host(4).stop_agent()?;
     // The last host's kernel keeps serving until the lease expires, in case the agent is restarted immediately.
-    let quiet = Instant::now() + Duration::from_secs(1);
-    sleep(Duration::from_secs(2));
+    let quiet = Instant::now() + LAB_LEASE + EVERY * 2;
+    sleep(LAB_LEASE + EVERY * 12);
     let log = watch.stop()?;
     log.ensure_no_duplicates("through it all")?;
-    let late = log
-        .clients
-        .iter()
-        .flat_map(|client| &client.queries)
-        .filter(|query| query.sent > quiet && !query.replies.is_empty())
-        .count();
-    assert_eq!(late, 0, "queries answered although no agent runs");
+    assert_eq!(answered_after(&log, quiet), 0, "queries answered although no agent runs");
     Ok(())
 }
 
 #[test]
 #[ignore = "needs root"]
 fn graceful_stop_hands_over_with_minimal_loss() -> Result<()> {
-    let lab = Lab::start(&Plan::hosts(3).lease("3s"))?;
+    let lab = Lab::start(&Plan::hosts(3))?;
     let watch = prober(&lab).watch(EVERY)?;
     sleep(EVERY * 3);
     let from = Instant::now();
@@ -189,9 +225,9 @@ fn host_fences_itself_when_agent_is_killed_or_stopped() -> Result<()> {
         lab.wait_served("before", &["h1"])?;
         let watch = prober(&lab).watch(EVERY)?;
         sleep(EVERY * 3);
-        let at = Instant::now();
         blow(host)?;
-        // The lease is 800 ms. A brief gap in accepted packets proves nothing, so require a gap longer than the lease.
+        let fenced = Instant::now() + LAB_LEASE * 5 / 4;
+        // A brief gap in accepted packets proves nothing.
         let mut last = (inside.passed_prerouting()?, Instant::now());
         lab.wait_until(&format!("nothing passes after {what}"), PATIENCE, || {
             let now = inside.passed_prerouting()?;
@@ -200,9 +236,9 @@ fn host_fences_itself_when_agent_is_killed_or_stopped() -> Result<()> {
             }
             Ok(last.1.elapsed() > Duration::from_secs(2))
         })?;
-        eprintln!("{what}: the last packet passed {:?} after it", last.1.saturating_duration_since(at));
         let log = watch.stop()?;
         log.ensure_no_duplicates(what)?;
+        ensure!(answered_after(&log, fenced) == 0, "{what}: the host served for longer than its lease");
         let links = host.netns().run("ip", &["link", "show", "up", "dev", "onemac0"])?;
         ensure!(links.contains("onemac0"), "the device went, so this shows nothing about the lease");
         if what == "SIGSTOP" {
@@ -219,7 +255,7 @@ fn host_fences_itself_when_agent_is_killed_or_stopped() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn resumed_agent_causes_no_duplicate_replies() -> Result<()> {
-    let lab = Lab::start(&Plan::hosts(3))?;
+    let lab = Lab::start(&Plan::hosts(3).default_timing())?;
     let watch = prober(&lab).watch(Duration::from_millis(50))?;
     // The pauses are shorter than the lease, about as long, longer, and much longer than the expiry. The hosts take turns, because
     // one that keeps pausing is held down for longer each time.

@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use onemac_test_env::dns::Prober;
 use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::{
-    AgentOptions, Capture, Direction, Host, Lab, Plan, TrafficClass, addr, ensure_on_time, frames,
+    AgentOptions, Capture, Direction, Host, LAB_LEASE, Lab, Plan, TrafficClass, addr, ensure_on_time, frames,
     has_warning, owned_slices,
 };
 
@@ -141,7 +141,8 @@ fn replaces_old_cluster() -> Result<()> {
         }
         Ok(true)
     })?;
-    sleep(Duration::from_secs(3));
+    // Wait for longer than the listening period of a joining host.
+    sleep(LAB_LEASE * 3);
     for host in new {
         ensure!(owned_slices(&host.status()?)? == 0, "{}", lab.report());
     }

@@ -97,7 +97,8 @@ pub fn run(options: Options) -> Result<ExitCode> {
             // Keep the total number of connections the same in both runs.
             let crowds = 1 + before.len();
             let traffic = Traffic { load: options.load(options.connections / crowds), ..options.traffic() };
-            let report = trial::run_host_failure(&Plan::hosts(options.hosts), before, traffic)?;
+            let report =
+                trial::run_host_failure(&Plan::hosts(options.hosts).default_timing(), before, traffic)?;
             say!("\nFailure of a host{when}: {report}");
             let reset_ms = report.slowest_reset_after_wait.as_millis() as f64;
             say!("{}", Target::new("slowest reset in ms", reset_ms, RESET_TARGET_MS));
@@ -120,11 +121,16 @@ fn moves(options: &Options, script: &Script) -> Result<Vec<String>> {
         script.moves.len()
     );
     let mut failures = Vec::new();
-    let report = trial::run_operations(&Plan::hosts(options.hosts), script, options.traffic(), |row| {
-        say!("{row}");
-        failures.extend(row.ensure_no_disruption().err().map(|error| error.to_string()));
-        Ok(())
-    })?;
+    let report = trial::run_operations(
+        &Plan::hosts(options.hosts).default_timing(),
+        script,
+        options.traffic(),
+        |row| {
+            say!("{row}");
+            failures.extend(row.ensure_no_disruption().err().map(|error| error.to_string()));
+            Ok(())
+        },
+    )?;
     say!("Final state: {report}");
     Ok(failures)
 }
@@ -138,7 +144,7 @@ fn queries(options: &Options, script: &Script) -> Result<Vec<String>> {
         say!("{:<32} {counts}", "baseline");
         Ok(())
     };
-    trial::run_queries(&Plan::hosts(options.hosts), script, options.queries, calm, |row| {
+    trial::run_queries(&Plan::hosts(options.hosts).default_timing(), script, options.queries, calm, |row| {
         let (what, counts) = (row.done.operation, row.counts);
         say!("{:<32} {counts}", what.to_string());
         let (times, sent, lost) = by_kind.entry(what.kind()).or_default();

@@ -321,8 +321,10 @@ fn change(lab: &Lab, servers: &[RealServer]) -> Result<()> {
 }
 
 fn plan(engine: Engine, way: ForwardingMethod, directors: Directors, servers: u8) -> Plan {
-    let mut plan =
-        Plan { gossip_network: way != ForwardingMethod::Direct || engine == Engine::Ipvs, ..Plan::hosts(2) };
+    let mut plan = Plan {
+        gossip_network: way != ForwardingMethod::Direct || engine == Engine::Ipvs,
+        ..Plan::hosts(2).default_timing()
+    };
     let mut by = "mh";
     if let Directors::Onemac { scheduler, sync } = directors {
         if sync {

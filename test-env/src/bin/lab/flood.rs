@@ -29,7 +29,7 @@ pub fn run(options: Options) -> Result<()> {
     let Options { rate, seconds } = options;
     let _line = progress::show();
     let span = Duration::from_secs(seconds);
-    let lab = Lab::build(&Plan::hosts(3))?;
+    let lab = Lab::build(&Plan::hosts(3).default_timing())?;
     lab.start_responders()?;
     lab.start_agents()?;
     lab.wait_settled()?;

@@ -91,7 +91,7 @@ pub fn run(options: Options) -> Result<()> {
 
 /// Makes each host in turn leave and rejoin, and measures every handover separately.
 fn measure(runs: usize, verbose: bool) -> Result<[Measurements; 2]> {
-    let lab = Lab::build(&Plan::hosts(HOSTS))?;
+    let lab = Lab::build(&Plan::hosts(HOSTS).default_timing())?;
     lab.start_responders()?;
     lab.start_agents()?;
     lab.wait_settled()?;

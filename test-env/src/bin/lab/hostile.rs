@@ -207,7 +207,7 @@ fn stressor_names(stressors: &[Stressor]) -> Vec<String> {
 fn measure(options: &Options, stressors: &[Stressor]) -> Result<Measurements> {
     let does = |stressor: Stressor| stressors.contains(&stressor);
     set_niceness(0)?;
-    let lab = Lab::build(&Plan::hosts(options.hosts))?;
+    let lab = Lab::build(&Plan::hosts(options.hosts).default_timing())?;
     lab.start_responders()?;
     let earlier = does(Stressor::Junk).then(|| earlier_run(&lab)).transpose()?;
     let taps = earlier.is_some().then(|| Taps::start(&lab)).transpose()?;

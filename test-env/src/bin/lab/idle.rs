@@ -78,8 +78,11 @@ fn traffic(host: &Host) -> Result<[f64; 2]> {
 
 /// Measures the pairs, and returns the CPU usage of plain keepalived.
 fn pairs(options: &Options) -> Result<f64> {
-    let (one_way, two_way, ours) =
-        (Lab::build(&Plan::hosts(2))?, Lab::build(&Plan::hosts(2))?, cluster(2)?.0);
+    let (one_way, two_way, ours) = (
+        Lab::build(&Plan::hosts(2).default_timing())?,
+        Lab::build(&Plan::hosts(2).default_timing())?,
+        cluster(2)?.0,
+    );
     let one_active = Vrrp::every(100).start(one_way.hosts())?;
     let both_active = Vrrp { both_active: true, ..Vrrp::every(100) }.start(two_way.hosts())?;
     let keepalived = |name, started: &[Process]| Group {
@@ -100,7 +103,7 @@ fn pairs(options: &Options) -> Result<f64> {
 
 /// Starts a cluster, and also returns how long its agents took to agree.
 fn cluster(hosts: u8) -> Result<(Lab, Duration)> {
-    let mut plan = Plan::hosts(hosts);
+    let mut plan = Plan::hosts(hosts).default_timing();
     plan.config.vips.truncate(1);
     let lab = Lab::build(&plan)?;
     let began = Instant::now();

@@ -77,7 +77,7 @@ pub fn run(options: Options) -> Result<()> {
 }
 
 fn measure(elements: u32, runs: usize) -> Result<Measurements> {
-    let lab = Lab::build(&Plan::hosts(2))?;
+    let lab = Lab::build(&Plan::hosts(2).default_timing())?;
     let (with, without) = (lab.host(1), lab.host(2));
     for host in [with, without] {
         load(host, elements)?;

@@ -62,7 +62,7 @@ const CONNTRACK: &str = "table inet control { chain unused { ct state new; }; }"
 pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
     // Use the same host for all measurements, because two identically built hosts differ by up to 5%.
-    let mut plan = Plan::hosts(1);
+    let mut plan = Plan::hosts(1).default_timing();
     if options.untracked {
         plan.config.more = "services: [{ name: default, track: never }]\n".into();
     }

@@ -34,7 +34,7 @@ pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
     let mut lost = 0;
     for &(services, slices) in if options.quick { &SIZES[..1] } else { &SIZES } {
-        let mut plan = Plan::hosts(2);
+        let mut plan = Plan::hosts(2).default_timing();
         (plan.config.slices, plan.config.more) = (slices, services_section(services - 1));
         let lab = Lab::build(&plan)?;
         lab.start_responders()?;

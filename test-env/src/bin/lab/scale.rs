@@ -109,7 +109,7 @@ pub fn run(options: Options) -> Result<()> {
 
 /// Returns the median number of replies per second at the `offered` query rate, or in a closed loop if it is `None`.
 fn measure(options: &Options, setup: Setup, hosts: u8, offered: Option<f64>) -> Result<f64> {
-    let plan = Plan::hosts(hosts);
+    let plan = Plan::hosts(hosts).default_timing();
     let lab = Lab::build(&if setup == Setup::Relay { plan.link("relay") } else { plan })?;
     lab.start_nameservers()?;
     let _keepalived = match setup {

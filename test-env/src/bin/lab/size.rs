@@ -117,7 +117,7 @@ fn services(size: Size, servers: &[RealServer]) -> String {
 }
 
 fn measure(size: Size) -> Result<Measurements> {
-    let mut plan = Plan::hosts(3);
+    let mut plan = Plan::hosts(3).default_timing();
     plan.config.slices = size.slices;
     plan.config.vips.truncate(if size.servers > 0 { 1 } else { 2 });
     let lab = Lab::build(&plan)?;

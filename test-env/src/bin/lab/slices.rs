@@ -119,7 +119,7 @@ fn measure(method: Method, options: &Options) -> Result<()> {
 }
 
 fn plan(method: Method) -> Plan {
-    let mut plan = Plan { gossip_network: true, ..Plan::hosts(3) };
+    let mut plan = Plan { gossip_network: true, ..Plan::hosts(3).default_timing() };
     plan.config.vips = vec![addr::VIP4.into()];
     let (how, server) = match method {
         Method::Direct => ("direct".to_owned(), "192.0.2.151"),

@@ -68,7 +68,7 @@ fn queries(plan: &Plan, script: &Script, per_second: u32) -> Result<(Results, Du
 
 pub fn run(options: Options) -> Result<ExitCode> {
     let _line = progress::show();
-    let (plan, script) = (Plan::hosts(4), script());
+    let (plan, script) = (Plan::hosts(4).default_timing(), script());
     let load = Connections {
         interval: Duration::from_millis(100),
         ..Connections::with_connections(options.connections)

@@ -67,7 +67,7 @@ pub struct FailoverStats {
 
 /// Runs all steps of the demo. The returned lab is still running.
 pub fn run(output: &Output) -> Result<(Measurements, Lab)> {
-    let mut plan = Plan::hosts(HOSTS);
+    let mut plan = Plan::hosts(HOSTS).default_timing();
     plan.label = Some(LABEL.to_owned());
     let started = Instant::now();
     output.title(&format!(

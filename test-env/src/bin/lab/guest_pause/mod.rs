@@ -64,7 +64,7 @@ pub fn run(options: Options) -> Result<ExitCode> {
         return guest::serve(config, &options.guest_addresses).map(|()| ExitCode::SUCCESS);
     }
     let _line = progress::show();
-    let mut plan = Plan::hosts(2).link(&options.link);
+    let mut plan = Plan::hosts(2).default_timing().link(&options.link);
     plan.config.more += TIMING;
     let lab = Lab::build(&plan)?;
     lab.host(2).start_echo()?;

@@ -46,7 +46,7 @@ impl Setup {
 
     fn plan(self) -> Plan {
         let is_relay = matches!(self, Self::Relay | Self::RelayFast);
-        let mut plan = Plan::hosts(2).link(if is_relay { "relay" } else { "unicast" });
+        let mut plan = Plan::hosts(2).default_timing().link(if is_relay { "relay" } else { "unicast" });
         if self.is_fast() {
             plan.config.more += "timing: { heartbeat: 50ms, lease: 250ms }\n";
         }

@@ -59,7 +59,7 @@ impl Setup {
 
     /// Starts hosts that manage the VIP. Returns the lab and any processes that the hosts run other than agents.
     pub fn start(self, hosts: u8, dual_stack: bool) -> Result<(Lab, Vec<Process>)> {
-        let mut plan = Plan::hosts(hosts);
+        let mut plan = Plan::hosts(hosts).default_timing();
         if !dual_stack {
             plan.config.vips = vec![addr::VIP4.into()];
         }
