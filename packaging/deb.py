@@ -64,7 +64,7 @@ def main() -> None:
     parser.add_argument("output", type=pathlib.Path, help="the directory for the package")
     parser.add_argument("--architecture", required=True, help="Debian's name for it, such as amd64")
     parser.add_argument("--emulator", default="", help="the command that runs a binary of another architecture")
-    parser.add_argument("--portable", action="store_true", help="the binary was built by test-env/release")
+    parser.add_argument("--portable", action="store_true", help="the binary was built by packaging/build-release")
     arguments = parser.parse_args()
     package = tomllib.loads((AGENT / "Cargo.toml").read_text())["package"]
     deb = package["metadata"]["deb"]

@@ -1,4 +1,4 @@
-# test-env/release builds this from the files of the tarball, and defines `upstream` (the version) and `tree`.
+# packaging/build-release builds this from the files of the tarball, and defines `upstream` (the version) and `tree`.
 Name:           onemac
 Version:        %{upstream}
 Release:        1

@@ -41,7 +41,7 @@ build_portable() (
     PATH=$tools/bin:$PATH
     export LIBNFTNL_LIB_DIR=$libraries/lib LIBMNL_LIB_DIR=$libraries/lib
     export OPENSSL_STATIC=1 OPENSSL_LIB_DIR=$libraries/lib OPENSSL_INCLUDE_DIR=$libraries/include
-    # test-env/release moves the symbols to a separate file.
+    # packaging/build-release moves the symbols to a separate file.
     export CARGO_PROFILE_RELEASE_STRIP=false CARGO_PROFILE_RELEASE_DEBUG=line-tables-only
     # cargo does not notice that a static library has changed, so make it link again.
     touch agent/src/main.rs

@@ -8,15 +8,16 @@ PATH=$PATH:/usr/sbin:/sbin
 # Answers --help with the comment at the head of the script, and refuses options that are not named there. Neither
 # needs root, packages or a compiler.
 options() {
-    local script=test-env/${0##*/} head argument
-    [ -f "$script" ] || script=test-env/bench/${0##*/}
+    local script=$0 head argument
+    # The script has changed from the caller's directory to the root of the checkout.
+    [[ $script == /* ]] || script=$OLDPWD/$script
     head=$(sed -En '2,/^set /s/^#( |$)//p' "$script")
     for argument; do
         case $argument in
         --help | -h) printf '%s\n' "$head" && exit ;;
         -*)
             grep -qwF -e "${argument%%=*}" <<<"$head" && continue
-            echo "$script: unknown option $argument; see $script --help" >&2
+            echo "$0: unknown option $argument; see $0 --help" >&2
             exit 2
             ;;
         esac

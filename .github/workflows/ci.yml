@@ -53,7 +53,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: sudo apt-get update && xargs sudo apt-get install -y <<<"$BUILD_PACKAGES"
-      - run: test-env/minimum-rust
+      - run: test-env/release-tests/minimum-rust
 
   lint:
     name: Scripts, dependencies and advisories

@@ -18,9 +18,9 @@ jobs:
       fail-fast: false
       matrix:
         command:
-          # This includes test-env/upgrade.
+          # This includes test-env/release-tests/upgrade.
           - test-env/test --heavy
-          - test-env/minimum-rust
+          - test-env/release-tests/minimum-rust
           - test-env/vm
           - test-env/vm -- test-env/vm.d/ipvs
           - test-env/vm -- test-env/vm.d/lvs
@@ -31,10 +31,10 @@ jobs:
           - test-env/vm -- test-env/vm.d/devices
           - VM_CPUS=1 VM_CLOCK=1 test-env/vm -- test-env/vm.d/failover --quick
           - test-env/vm.d/nics
-          - test-env/booted
-          - test-env/package
-          - test-env/migration
-          - test-env/recipes
+          - test-env/release-tests/booted
+          - test-env/release-tests/package
+          - test-env/release-tests/migration
+          - test-env/release-tests/recipes
           - test-env/fresh
     container:
       image: rust:1-bookworm
@@ -42,7 +42,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # test-env/upgrade builds the last release.
+          # test-env/release-tests/upgrade builds the last release.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: ${{ matrix.command }}
@@ -64,17 +64,17 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: test-env/release
-      - run: test-env/artefacts
-      # test-env/kubernetes fetches Kubernetes and etcd with micromamba.
+      - run: packaging/build-release
+      - run: test-env/release-tests/artefacts
+      # test-env/release-tests/kubernetes fetches Kubernetes and etcd with micromamba.
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: test-env/kubernetes
+      - run: test-env/release-tests/kubernetes
       - run: rustup target add aarch64-unknown-linux-gnu
-      - run: test-env/release --arm64
-      - run: test-env/arm64
+      - run: packaging/build-release --arm64
+      - run: test-env/release-tests/arm64
       - uses: actions/upload-artifact@v4
         with:
           name: dist

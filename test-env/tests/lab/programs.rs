@@ -39,13 +39,13 @@ fn other_binaries_document_their_options() {
     help("onemac-explore");
 }
 
-/// Lists the executable files in `test-env` and `test-env/bench`.
+/// Lists the executable files in `test-env`, its benchmarks and release tests, and `packaging`.
 fn scripts() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let entries = [root, &root.join("bench")].map(|dir| fs::read_dir(dir).unwrap());
+    let entries = [".", "bench", "release-tests", "../packaging"].map(|dir| fs::read_dir(root.join(dir)).unwrap());
     let paths = entries.into_iter().flatten().map(|entry| entry.unwrap().path());
     paths
-        .filter(|path| path.is_file() && path.extension().is_none())
+        .filter(|path| path.is_file() && path.extension().is_none() && !path.ends_with("Containerfile"))
         .filter(|path| !CARGO_WRAPPERS.iter().any(|name| path.ends_with(name)))
         .inspect(|path| {
             let mode = path.metadata().unwrap().permissions().mode();

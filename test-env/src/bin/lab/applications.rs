@@ -1,4 +1,4 @@
-//! Prints how real applications behave behind onemac. Run it with `test-env/applications`.
+//! Prints how real applications behave behind onemac. Run it with `test-env/bench/applications`.
 
 use anyhow::Result;
 use clap::Args;

@@ -1,6 +1,6 @@
 //! The demo and the benchmarks, as subcommands of one binary.
 //!
-//! The scripts `test-env/demo`, `test-env/upgrade` and `test-env/bench/*` install what a subcommand needs, build it and run it.
+//! The scripts `test-env/demo`, `test-env/release-tests/upgrade` and `test-env/bench/*` install what a subcommand needs, build it and run it.
 //! A benchmark fails only on wrong behaviour, and prints whether it has met its speed targets.
 
 mod applications;

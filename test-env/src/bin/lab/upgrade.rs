@@ -1,7 +1,7 @@
 //! Upgrades a cluster one host at a time and then downgrades it again, under a load of long-lived connections, new
 //! connections and queries. A drain, a reload and a host failure are tested while both releases are serving.
 //!
-//! Run it with `test-env/upgrade`, which passes the two binaries in `ONEMAC_BIN` and `ONEMAC_NEXT_BIN`.
+//! Run it with `test-env/release-tests/upgrade`, which passes the two binaries in `ONEMAC_BIN` and `ONEMAC_NEXT_BIN`.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};

@@ -3,7 +3,7 @@
 //!
 //! Each directory next to this file was written by that release's binary: 0.1.0 by commit 620b324, 0.2.0 by 103584ba,
 //! 0.3.0 by 9df27780 and 0.4.0 by 1733909d. For a new release, add it to [`RELEASES`], create its directory, update
-//! `test-env/released.txt`, and run `ONEMAC_BIN=BINARY ONEMAC_WRITE_CONTRACT=VERSION test-env/test released::`. Then
+//! `test-env/release-tests/released.txt`, and run `ONEMAC_BIN=BINARY ONEMAC_WRITE_CONTRACT=VERSION test-env/test released::`. Then
 //! delete any keys that do not appear in every run.
 
 use std::collections::BTreeSet;

@@ -1,5 +1,5 @@
-# shellcheck shell=bash disable=SC2034 # test-env/arm64 uses QEMU
-# Makes the Debian 12 guest for test-env/arm64. Source it after test-env/packages.sh.
+# shellcheck shell=bash disable=SC2034 # test-env/release-tests/arm64 uses QEMU
+# Makes the Debian 12 guest for test-env/release-tests/arm64. Source it after test-env/packages.sh.
 #
 # The guest is h1 at 192.0.2.11 and 2001:db8::11. It serves its name over HTTP, and has a shell on TCP port 2000, so it
 # belongs in a private network namespace. Debian's own packages are unpacked and entered into dpkg's database without
