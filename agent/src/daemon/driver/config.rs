@@ -115,15 +115,18 @@ impl Driver {
         }
         self.kernel.netfilter.finish().await;
         // exec waits for every thread to stop, and a thread that is writing to a hung disk never does.
-        let stalled = match self.context.log.finish(FLUSH_TIMEOUT) {
-            false if clock::now() < until => return self.requests.restart.pending = Some((until, answer)),
-            false => Some("the log destination is blocked"),
-            true if !self.files.recorder.finish(FLUSH_TIMEOUT) => {
-                Some("the recording has stopped because its disk is blocked")
-            }
-            true => None,
+        let stalled = if !self.context.log.finish(FLUSH_TIMEOUT) {
+            Some("the log destination is blocked")
+        } else if !self.files.recorder.finish(FLUSH_TIMEOUT) {
+            Some("the recording has stopped because its disk is blocked")
+        } else {
+            None
         };
         if let Some(why) = stalled {
+            if clock::now() < until {
+                self.requests.restart.pending = Some((until, answer));
+                return;
+            }
             return restart::refuse(answer, Failure::failed(why));
         }
         let checkpoint = self.agent.checkpoint();
