@@ -24,7 +24,7 @@ use crate::numbered::Responder;
 use crate::process::{Process, shell_code, tail};
 use crate::server::Server;
 use crate::tcp::EchoServer;
-use crate::{nameserver, topology};
+use crate::{evidence, nameserver, topology};
 
 /// Timeout for a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,10 +44,14 @@ pub struct Host {
 }
 
 impl Drop for Host {
-    /// Prints the agent's log before it is deleted. Nextest shows this output only if the test fails.
+    /// Prints and saves the agent's log before it is deleted. Nextest shows the output only if the test fails.
     fn drop(&mut self) {
         if std::env::var_os("NEXTEST").is_some() && self.agent_log_path().exists() {
             eprintln!("End of the agent's log on {}:\n{}", self.name(), self.agent_log(40));
+        }
+        let files = [self.agent_log_path(), self.dir.join(evidence::RECORDING)];
+        if let Err(error) = evidence::save(self.netns.name(), &files) {
+            eprintln!("Could not save the log and the recording of {}: {error}", self.name());
         }
     }
 }
@@ -250,6 +254,9 @@ impl Host {
         };
         command.arg("--config").arg(self.config_path());
         command.arg("--run-dir").arg(self.run_dir()).env("RUST_BACKTRACE", "1");
+        if evidence::should_record(self.number) && !surroundings.arguments.contains(&"--record".into()) {
+            command.arg("--record").arg(self.dir.join(evidence::RECORDING));
+        }
         command.args(surroundings.arguments).envs(surroundings.environment);
         let (what, log, outlives) = ("onemac run", self.agent_log_path(), self.outlives);
         let process = match surroundings.errors {

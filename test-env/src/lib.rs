@@ -23,6 +23,7 @@ mod config;
 mod delivery_failure;
 pub mod dns;
 mod drops;
+mod evidence;
 mod failure;
 pub mod faults;
 pub mod flood;
