@@ -1,13 +1,16 @@
 //! Tests how `onemac apply`, `onemac reload` and `onemac keygen` store files: power cuts, stalled disks and permissions.
 
 use std::fs::{self, File, Permissions};
+use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use onemac_test_env::{CommandOutput, Host, Lab, Plan, binary, owned_slices};
+use serde_json::{Value, json};
 
 /// An XFS file system on a loop device. Unlike ext4, XFS does not flush a file when it is renamed.
 struct Disk(PathBuf);
@@ -18,7 +21,10 @@ impl Disk {
         let disk = Disk(host.dir().join("disk"));
         fs::create_dir(&disk.0)?;
         File::create(disk.0.with_extension("img"))?.set_len(320 << 20)?;
-        disk.run("mkfs.xfs -q $0.img && mount -o loop $0.img $0")?;
+        disk.run("mkfs.xfs -q $0.img")?;
+        disk.run("mount -o loop $0.img $0").context(
+            "this test needs a loop device (CONFIG_BLK_DEV_LOOP, /dev/loop*) and XFS (CONFIG_XFS_FS)",
+        )?;
         fs::write(host.dir().join("cluster.yaml.former"), "")?;
         for name in ["cluster.yaml", "cluster.yaml.former", "secret.key"] {
             fs::copy(host.dir().join(name), disk.0.join(name))?;
@@ -49,7 +55,7 @@ impl Drop for Disk {
 }
 
 fn build() -> Result<Lab> {
-    Lab::build(&Plan::hosts(2).lease("3s"))
+    Lab::build(&Plan::hosts(2))
 }
 
 fn start(lab: &Lab) -> Result<()> {
@@ -67,6 +73,25 @@ fn apply(lab: &Lab, text: &str) -> Result<CommandOutput> {
     let file = lab.dir().join("new.yaml");
     fs::write(&file, text)?;
     lab.host(1).onemac(&["apply", &file.display().to_string()])
+}
+
+/// Queues a command in the agent, and returns the connection on which it will reply.
+fn send_command(host: &Host, command: &Value) -> Result<UnixStream> {
+    let body = json!({ "order": command }).to_string();
+    let mut stream = UnixStream::connect(host.run_dir().join("control.sock"))?;
+    stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+    let headers =
+        format!("host: localhost\r\ncontent-type: application/json\r\ncontent-length: {}", body.len());
+    stream.write_all(format!("POST /order HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())?;
+    // A round trip through the event loop keeps the next command from overtaking this one.
+    host.agent_status()?;
+    Ok(stream)
+}
+
+fn ensure_confirmed(stream: UnixStream) -> Result<()> {
+    let response = io::read_to_string(stream)?;
+    ensure!(response.starts_with("HTTP/1.0 200"), "{response}");
+    Ok(())
 }
 
 fn read(path: impl AsRef<Path>) -> Result<String> {
@@ -141,21 +166,20 @@ fn apply_is_rolled_back_after_the_local_disk_stalls() -> Result<()> {
     start(&lab)?;
     let old = read(host.config_path())?;
     disk.run("fsfreeze --freeze $0")?;
-    // All attempts together take longer than `Host::onemac` allows.
-    let (file, new) = (lab.dir().join("new.yaml"), with_weight(&lab, 3));
-    fs::write(&file, &new)?;
-    let mut command = host.netns().command("timeout");
-    command.arg("90").arg(binary()?).arg("apply").arg(file).arg("--run-dir").arg(host.run_dir());
-    let mut running = command.spawn()?;
-    // The three attempts have timed out, and h2 has not been rolled back yet. On a slow machine, the last may still succeed.
-    std::thread::sleep(Duration::from_secs(17));
-    let thawed = disk.run("fsfreeze --unfreeze $0");
-    let status = running.wait()?;
-    thawed?;
-    lab.wait_until("a reload", Duration::from_secs(30), || Ok(host.onemac(&["reload"])?.code == 0))?;
-    let expected = if status.success() { new } else { old };
+    // These are the requests of an `onemac apply` whose three attempts on h1 time out. The test sends them itself, because
+    // the disk must recover after h1's rollback is queued and before h2's.
+    let new = with_weight(&lab, 3);
+    let store = json!({ "apply": { "definition": new, "force": false } });
+    let roll_back = json!({ "takeback": { "definition": new } });
+    ensure_confirmed(send_command(lab.host(2), &store)?)?;
+    let _attempts = [send_command(host, &store)?, send_command(host, &store)?, send_command(host, &store)?];
+    let rollback = send_command(host, &roll_back)?;
+    disk.run("fsfreeze --unfreeze $0")?;
+    ensure_confirmed(rollback)?;
+    ensure_confirmed(send_command(lab.host(2), &roll_back)?)?;
+    ensure!(read(disk.0.join("cluster.yaml.former"))? == old, "the write has not happened");
     for host in lab.hosts() {
-        ensure!(read(host.config_path())? == expected, "{} has the wrong file after {status}", host.name());
+        ensure!(read(host.config_path())? == old, "{} has kept the new file", host.name());
     }
     Ok(())
 }
@@ -194,7 +218,7 @@ fn apply_keeps_permissions_and_drafts() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn rollback_never_restores_an_older_backup() -> Result<()> {
-    let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
+    let lab = Lab::start(&Plan::hosts(2))?;
     let (active, copied) = (with_weight(&lab, 2), with_weight(&lab, 3));
     ensure!(apply(&lab, &active)?.code == 0);
     // h1 is the last to get the file, and now refuses everything.
