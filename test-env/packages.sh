@@ -25,13 +25,7 @@ options() {
 }
 
 # compile ARGUMENT...
-# Builds, which may take minutes: a person sees how far it is, nobody else anything but errors.
-compile() {
-    local quiet=--quiet
-    [ ! -t 2 ] || quiet=
-    # shellcheck disable=SC2086 # one word or none
-    cargo build $quiet "$@" >&2
-}
+compile() { cargo build "$@" >&2; }
 
 # run_lab SUBCOMMAND ARGUMENT...
 # Installs LAB_PACKAGES, builds onemac and onemac-lab, and replaces this script with the subcommand. Uses the release
@@ -42,6 +36,7 @@ run_lab() {
     options "${@:2}"
     need_root
     need_packages "${BUILD_PACKAGES[@]}" "${LAB_PACKAGES[@]}"
+    need_kernel
     need_cargo
     compile --profile "$profile" -p onemac -p onemac-test-env --bin onemac --bin onemac-lab
     PATH=$(declared_path "${LAB_PACKAGES[@]}") exec "${CARGO_TARGET_DIR:-target}/$dir/onemac-lab" "$@"
@@ -55,42 +50,87 @@ need_packages() {
     done
     [ ${#missing[@]} -eq 0 ] && return
     echo "Installing Debian packages: ${missing[*]}" >&2
-    # Daemons among them are for the lab's namespaces; on this machine itself they are not to start.
-    local policy=/usr/sbin/policy-rc.d made_policy=
-    # One of ours may be left of a run that was killed.
-    if [ ! -e "$policy" ] || grep -qs onemac "$policy"; then
-        trap 'rm -f /usr/sbin/policy-rc.d; exit 130' INT TERM HUP
-        printf '#!/bin/sh\n# onemac, for the tests\nexit 101\n' >"$policy"
-        chmod 755 "$policy"
-        made_policy=1
-    fi
-    local status=0
-    # The first time may fail for want of lists.
-    apt_install "${missing[@]}" 2>/dev/null || { apt-get -qq update && apt_install "${missing[@]}"; } || status=$?
-    [ -z "$made_policy" ] || { rm -f "$policy" && trap - INT TERM HUP; }
-    if [ -d /run/systemd/system ]; then
-        for package in "${missing[@]}"; do
-            case $package in
-            bind9) systemctl --quiet disable named || true ;;
-            bird2) systemctl --quiet disable bird || true ;;
-            podman) systemctl --quiet disable podman.socket podman podman-restart podman-auto-update.timer || true ;;
-            pdns-server) systemctl --quiet disable pdns || true ;;
-            knot | firewalld | ufw | nsd | unbound | nginx | postfix | rsyslog | prometheus | vsftpd | openvswitch-switch | \
-                keepalived | haproxy | dnsdist | containerd)
-                systemctl --quiet disable "$package" || true
-                ;;
-            esac
-        done
-    fi
-    if [ $status -ne 0 ]; then
-        echo "Could not install these Debian packages: ${missing[*]}" >&2
+    if [ "$(id -u)" -ne 0 ] || ! without_servers apt_install "${missing[@]}"; then
+        echo "Could not install these Debian packages, which needs root and a mirror: ${missing[*]}" >&2
         exit 1
     fi
 }
 
+# without_servers COMMAND...
+# Runs an installation in which no service starts, and disables those that it has enabled. The lab starts its own servers.
+without_servers() (
+    etc=${DPKG_ROOT-}/etc policy=${DPKG_ROOT-}/usr/sbin/policy-rc.d
+    # Two runs must not replace the policy at once.
+    exec 9<"${policy%/*}" && flock 9 || exit
+    # A run that was killed has left its policy behind.
+    restore_policy "$policy"
+    before=$(enabled_services "$etc")
+    trap 'disable_new_services "$etc" "$before"; restore_policy "$policy"' EXIT
+    trap 'exit 130' INT TERM HUP
+    [ ! -e "$policy" ] || mv "$policy" "$policy.before-onemac" || exit
+    printf '#!/bin/sh\n# onemac, for the tests\nexit 101\n' >"$policy" && chmod 755 "$policy" && "$@" 9<&-
+)
+
+# restore_policy FILE
+restore_policy() {
+    if grep -qs '^# onemac, for the tests' "$1"; then rm "$1"; fi
+    if [ -e "$1.before-onemac" ]; then mv "$1.before-onemac" "$1"; fi
+}
+
+# enabled_services ETC: lists the links that enable a systemd unit or an init script. A link to /dev/null masks a unit.
+enabled_services() {
+    find "$1/systemd" "$1"/rc?.d/S* -type l ! -lname /dev/null 2>/dev/null || true
+}
+
+# disable_new_services ETC LINKS: disables all services except those with these links.
+disable_new_services() {
+    local link
+    while read -r link; do
+        case $link in
+        "$1"/rc?.d/*) mv "$link" "${link%/*}/K${link##*/S}" ;;
+        *) rm "$link" ;;
+        esac
+    done < <(enabled_services "$1" | grep -vxF -e "$2")
+    if [ -d "$1/../run/systemd/system" ]; then systemctl daemon-reload || true; fi
+}
+
 apt_install() {
-    # A fresh machine may be updating itself.
-    DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=600 install -y --no-install-recommends "$@" >/dev/null
+    # A fresh machine may be updating itself, and may have no package lists yet.
+    local install=(apt-get -qq -o DPkg::Lock::Timeout=600 install -y --no-install-recommends "$@")
+    "${install[@]}" --download-only >/dev/null 2>&1 || apt-get -qq update >&2
+    DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 "${install[@]}" | sed --unbuffered -n 's/^Setting up/  &/p' >&2
+    return "${PIPESTATUS[0]}"
+}
+
+# Names the kernel features that the lab needs and this machine lacks, before the build has taken minutes.
+need_kernel() {
+    local feature command error absent=''
+    if ! error=$(unshare --net --mount true 2>&1); then
+        echo "$0: cannot create network and mount namespaces ($error). A container must be privileged." >&2
+        exit 2
+    fi
+    while IFS='|' read -r feature command; do
+        error=$(unshare --net sh -ec "$command" 2>&1) || absent+=$'\n'"  $feature: ${error%%$'\n'*}"
+    done <<'END'
+IPv6 (CONFIG_IPV6)|ls /proc/sys/net/ipv6
+veth (CONFIG_VETH)|ip link add v0 type veth peer name v1
+bridges (CONFIG_BRIDGE)|ip link add b0 type bridge
+macvlan (CONFIG_MACVLAN)|ip link add b0 type bridge; ip link add m0 link b0 type macvlan
+nftables for bridges (CONFIG_NF_TABLES_BRIDGE)|nft 'table bridge t { chain c { type filter hook forward priority 0; }; }'
+the egress hook (CONFIG_NETFILTER_EGRESS, Linux 5.16)|nft 'table netdev t { chain c { type filter hook egress device lo priority 0; }; }'
+rewriting MAC addresses (not possible in a rootless container)|nft 'table netdev t { chain c { ether saddr set 02:00:00:00:00:01; }; }'
+nftables jhash (CONFIG_NFT_HASH)|nft 'table inet t { chain c { meta mark set jhash ip saddr mod 2; }; }'
+nftables numgen (CONFIG_NFT_NUMGEN)|nft 'table inet t { chain c { meta mark set numgen inc mod 2; }; }'
+nftables fwd (CONFIG_NFT_FWD_NETDEV)|nft 'table netdev t { chain c { fwd to lo; }; }'
+nftables dup (CONFIG_NFT_DUP_NETDEV)|nft 'table netdev t { chain c { dup to lo; }; }'
+nftables fib (CONFIG_NFT_FIB_INET)|nft 'table inet t { chain c { fib daddr type local; }; }'
+connection tracking (CONFIG_NFT_CT)|nft 'table inet t { chain c { ct state new; }; }'
+NAT (CONFIG_NFT_NAT)|nft 'table ip t { chain c { dnat to 192.0.2.1; }; }'
+END
+    [ -n "$absent" ] || return 0
+    echo "$0: the lab needs these kernel features:$absent" >&2
+    echo "Load their modules (for a container, on its host), or use a virtual machine with Debian 12." >&2
+    exit 2
 }
 
 need_root() {
@@ -192,18 +232,40 @@ declared_path() {
 BUILD_PACKAGES=(build-essential pkg-config libnftnl-dev libmnl-dev libssl-dev)
 # coreutils: stdbuf, timeout; util-linux: setpriv, chrt; mount: mount, umount; iproute2: ip, bridge, ss.
 LAB_PACKAGES=(coreutils util-linux mount iproute2 nftables knot knot-dnsutils)
-# Besides, for tests and bench.
-# systemd: systemd-analyze; procps: sysctl, which ufw runs; dbus-daemon: the bus of a firewalld; bind9-utils:
-# dnssec-signzone; clang: builds the XDP program; prometheus: promtool; openvswitch-common: ovsdb-server, ovs-ofctl;
-# tmux and chromium-headless-shell: what `onemac top` and the page show.
-# shellcheck disable=SC2034 # used by test-env/test
-TEST_PACKAGES=(
-    clang hostname psmisc xfsprogs
-    conntrack iptables iputils-ping dnsperf systemd ufw procps firewalld dbus-daemon openssl curl
-    nsd bind9 bind9-utils pdns-server pdns-backend-bind unbound nginx postfix rsyslog wireguard-tools wireguard-go
-    ipvsadm keepalived bird2 prometheus
-    openvswitch-switch openvswitch-common ethtool
-    podman crun containernetworking-plugins dnsmasq-base
-    tmux chromium-headless-shell
-    python3 python3-minimal vsftpd lftp tftpd-hpa tftp-hpa memcached openvpn coturn postgresql
-)
+# What any test may run.
+TEST_PACKAGES=(conntrack curl ethtool hostname iptables iputils-ping nginx openssl procps psmisc python3 python3-minimal)
+# The start of a test's name, and the further packages that it needs.
+FURTHER_PACKAGES='
+anycast::                   bird2
+applications::              vsftpd lftp tftpd-hpa tftp-hpa memcached openvpn coturn
+apply::storage::            xfsprogs
+coexistence::addresses::    dnsmasq-base
+coexistence::bridge::       podman crun containernetworking-plugins
+coexistence::health_checks  podman crun containernetworking-plugins
+coexistence::mixed_host::   podman crun containernetworking-plugins ufw wireguard-tools wireguard-go
+coexistence::routing::      wireguard-tools wireguard-go
+connections::               dnsperf
+databases::                 postgresql
+dnsperf::                   dnsperf
+examples::                  postfix rsyslog wireguard-tools wireguard-go
+firewalls::works_behind     ufw firewalld dbus-daemon
+health::dashboard::         prometheus
+link_modes::                openvswitch-switch openvswitch-common
+migration::                 keepalived ipvsadm
+monitoring::                prometheus
+nameservers::               nsd bind9 bind9-utils pdns-server pdns-backend-bind unbound dnsperf
+progress::                  tmux
+relay::bgp::                bird2
+screenshots::               tmux chromium-headless-shell
+unhealthy_servers::imported keepalived ipvsadm
+unit::                      systemd
+'
+
+# test_packages [TESTS]: lists the packages for the tests that `list_tests` has printed, or for all tests.
+test_packages() {
+    local words
+    printf '%s\n' "${LAB_PACKAGES[@]}" "${TEST_PACKAGES[@]}"
+    while read -ra words; do
+        if [[ ${#words[@]} -gt 1 && ($# -eq 0 || $1 == *" ${words[0]}"*) ]]; then printf '%s\n' "${words[@]:1}"; fi
+    done <<<"$FURTHER_PACKAGES" | sort -u
+}

@@ -25,7 +25,8 @@ need_nextest() {
     cargo nextest --version >/dev/null 2>&1 && return
     find_tool cargo-nextest "$version" && return
     echo "Building cargo-nextest $version into $TOOLS/cargo-nextest. This takes a few minutes, once." >&2
-    if ! cargo install --quiet --locked --debug --root "$TOOLS/cargo-nextest" --version "$version" cargo-nextest ||
+    if ! CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 cargo install --locked --debug --root "$TOOLS/cargo-nextest" \
+        --version "$version" cargo-nextest ||
         ! find_tool cargo-nextest "$version"; then
         echo "$0: could not install cargo-nextest. Install it yourself (https://nexte.st) and try again." >&2
         exit 2

@@ -28,7 +28,7 @@ pub fn binary() -> Result<PathBuf> {
 /// `target/debug/onemac-lab` both map to `target/debug/onemac`.
 fn sibling_binary(program: &Path) -> Option<PathBuf> {
     let dir = program.parent()?;
-    let dir = if dir.ends_with("deps") { dir.parent()? } else { dir };
+    let dir = if dir.ends_with("deps") || dir.ends_with("examples") { dir.parent()? } else { dir };
     Some(dir.join("onemac"))
 }
 
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn finds_the_build_directory() {
-        for program in ["/t/debug/deps/shares-0123", "/t/debug/onemac-lab"] {
+        for program in ["/t/debug/deps/shares-0123", "/t/debug/examples/demo", "/t/debug/onemac-lab"] {
             assert_eq!(sibling_binary(Path::new(program)), Some(PathBuf::from("/t/debug/onemac")));
         }
     }

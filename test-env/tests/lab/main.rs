@@ -1,9 +1,10 @@
 //! End-to-end tests with real packets: each test builds hosts, a switch, a router and clients from network namespaces.
 //!
-//! They need root and Debian packages, so they are marked `#[ignore]`; `test-env/test` runs them. They are modules of one
-//! executable because linking one executable for each file took minutes.
+//! They need root and Debian packages, so they are marked `#[ignore]`; `test-env/test --all` runs them. They are modules of
+//! one executable because linking one executable for each file took minutes.
 
 mod admin;
+mod anti_entropy;
 mod anycast;
 mod applications;
 mod apply;
@@ -17,6 +18,7 @@ mod dnsperf;
 mod doctor;
 mod examples;
 mod failover;
+mod faults;
 mod firewalls;
 mod foreign;
 mod gateway;

@@ -32,17 +32,44 @@ fn scripts_document_their_options() {
 }
 
 #[test]
-#[ignore = "needs the binaries of the other crates: cargo build --workspace"]
+#[ignore = "needs the binaries of the other crates: cargo build --workspace --all-targets"]
 fn other_binaries_document_their_options() {
     let help = |name| checked_help(&Path::new(LAB).with_file_name(name), &[]);
     help("onemac-sim");
     help("onemac-explore");
+    let script = checked_help(&Path::new(env!("CARGO_MANIFEST_DIR")).join("demo"), &[]);
+    assert_eq!(options(&script), options(&help("examples/demo")));
+}
+
+/// Runs `without_servers` on an empty root, with a function in place of apt that enables a server and then fails.
+#[test]
+fn installation_leaves_services_as_they_were() {
+    let script = r#"
+        . ./packages.sh
+        DPKG_ROOT=$(mktemp -d) && cd "$DPKG_ROOT" || exit
+        wants=etc/systemd/system/multi-user.target.wants
+        mkdir -p usr/sbin etc/rc2.d $wants
+        enable_server() { ln -s /unit $wants/$1.service; ln -s /script etc/rc2.d/S01$1; }
+        install_servers() { sh usr/sbin/policy-rc.d; echo "policy $?"; enable_server new; return 7; }
+        enable_server own
+        echo 'exit 0' >usr/sbin/policy-rc.d
+        without_servers install_servers
+        echo "status $?"
+        cat usr/sbin/*
+        find etc -type l -printf '%f\n' | LC_ALL=C sort
+        rm -r "$DPKG_ROOT"
+    "#;
+    let output =
+        Command::new("bash").args(["-c", script]).current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
+    let expected = "policy 101\nstatus 7\nexit 0\nK01new\nS01own\nown.service\n";
+    assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{output:?}");
 }
 
 /// Lists the executable files in `test-env`, its benchmarks and release tests, and `packaging`.
 fn scripts() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let entries = [".", "bench", "release-tests", "../packaging"].map(|dir| fs::read_dir(root.join(dir)).unwrap());
+    let entries =
+        [".", "bench", "release-tests", "../packaging"].map(|dir| fs::read_dir(root.join(dir)).unwrap());
     let paths = entries.into_iter().flatten().map(|entry| entry.unwrap().path());
     paths
         .filter(|path| path.is_file() && path.extension().is_none() && !path.ends_with("Containerfile"))

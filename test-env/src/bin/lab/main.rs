@@ -1,11 +1,10 @@
-//! The demo and the benchmarks, as subcommands of one binary.
+//! The benchmarks, as subcommands of one binary.
 //!
-//! The scripts `test-env/demo`, `test-env/release-tests/upgrade` and `test-env/bench/*` install what a subcommand needs, build it and run it.
+//! The scripts `test-env/release-tests/upgrade` and `test-env/bench/*` install what a subcommand needs, build it and run it.
 //! A benchmark fails only on wrong behaviour, and prints whether it has met its speed targets.
 
 mod applications;
 mod connections;
-mod demo;
 mod failover;
 mod flood;
 mod floor;
@@ -35,13 +34,12 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Parser;
 
-/// Runs onemac's demo and benchmarks in network namespaces. Needs root.
+/// Runs onemac's benchmarks in network namespaces. Needs root.
 #[derive(Parser)]
 #[command(name = "onemac-lab")]
 enum Command {
     Applications(applications::Options),
     Connections(connections::Options),
-    Demo(demo::Options),
     Failover(failover::Options),
     Flood(flood::Options),
     Forward(forward::Options),
@@ -77,7 +75,6 @@ fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Applications(options) => applications::run(options).map(success),
         Command::Connections(options) => connections::run(options),
-        Command::Demo(options) => Ok(demo::run(options)),
         Command::Failover(options) => failover::run(options).map(success),
         Command::Flood(options) => flood::run(options).map(success),
         Command::Forward(options) => forward::run(options).map(success),

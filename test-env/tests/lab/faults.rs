@@ -1,5 +1,6 @@
 //! Injects faults into real hosts while 500 clients each send a numbered request every 20 ms. No request may ever get
-//! two replies, and every client must eventually be served.
+//! two replies, and every client must eventually be served. That load needs the whole machine, so only `test-env/test --heavy`
+//! runs these tests.
 
 use anyhow::{Context, Result};
 use onemac_test_env::faults::FAULTS;
@@ -18,6 +19,7 @@ fn survive(name: &str) -> Result<()> {
 macro_rules! faults {
     ($($test:ident: $name:literal,)*) => {
         $(#[test]
+        #[ignore = "needs root"]
         fn $test() -> Result<()> {
             survive($name)
         })*

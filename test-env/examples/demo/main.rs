@@ -9,15 +9,15 @@ mod signals;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::Args;
+use clap::Parser;
 use onemac_testkit::{progress, say};
 
 /// Label of the demo's lab. Its namespaces are named `om-demo-h1`, `om-demo-client` and so on.
 const LABEL: &str = "demo";
 
 /// Runs four DNS servers behind one virtual IP, cuts the power of one, and shows the failover and the recovery.
-#[derive(Args)]
-pub struct Options {
+#[derive(Parser)]
+struct Options {
     /// Leave the cluster running at the end, and print commands for exploring it.
     #[arg(long)]
     keep: bool,
@@ -29,8 +29,8 @@ pub struct Options {
     remove: bool,
 }
 
-pub fn run(options: Options) -> ExitCode {
-    match run_demo(options) {
+fn main() -> ExitCode {
+    match run_demo(Options::parse()) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         Err(error) => {

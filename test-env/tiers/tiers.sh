@@ -1,0 +1,47 @@
+# shellcheck shell=bash
+# Turns the lists in this folder into nextest filter expressions. Source it from the root of the checkout.
+#
+# A line has the name of a test, in which * matches anything. For a test outside the lab, nextest's ID of its binary follows.
+# A test belongs to the lowest tier that lists it. If none does, lab tests and ignored simulations belong to `all`, and
+# other tests to `default`.
+
+LAB_BINARY=onemac-test-env::lab
+
+# tier_entries TIER: prints the binary and the pattern of each entry.
+tier_entries() {
+    awk -v lab="$LAB_BINARY" 'NF && !/^#/ { print (NF > 1 ? $2 : lab), $1 }' "test-env/tiers/$1.txt"
+}
+
+# listed_in TIER
+listed_in() {
+    echo "(none()$(tier_entries "$1" | awk '{ printf " | (binary_id(=%s) & test(#%s))", $1, $2 }'))"
+}
+
+# tier_filter TIER: prints the expression for the tests of this tier and of the lower ones.
+tier_filter() {
+    case $1 in
+    default) echo "$(listed_in default) | not (binary_id(=$LAB_BINARY) | $(listed_in all) | $(listed_in heavy))" ;;
+    all) echo "$(listed_in default) | $(listed_in all) | not $(listed_in heavy)" ;;
+    heavy) echo 'all()' ;;
+    esac
+}
+
+# list_tests [ARGUMENT OF NEXTEST...]: prints the binary and the name of each test.
+list_tests() {
+    cargo nextest list --workspace --run-ignored all --message-format human --color never --cargo-quiet "$@" |
+        awk '/^[^ ]/ { binary = substr($1, 1, length($1) - 1) } /^ / && NF == 1 { print binary, $1 }'
+}
+
+# Fails if an entry matches no test, so that a renamed test cannot leave its tier unnoticed.
+check_tiers() {
+    local tests tier entry status=0
+    tests=$(list_tests -E 'all()') || return
+    for tier in default all heavy; do
+        while read -r entry; do
+            grep -qx -e "${entry//\*/.*}" <<<"$tests" && continue
+            echo "test-env/tiers/$tier.txt: no test matches '${entry#* }'. Correct or remove that line." >&2
+            status=1
+        done < <(tier_entries "$tier")
+    done
+    return "$status"
+}
