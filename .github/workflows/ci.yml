@@ -24,23 +24,23 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: sudo apt-get update && xargs sudo apt-get install -y <<<"$BUILD_PACKAGES"
       - run: cargo test --workspace --locked
 
   full:
-    name: test-env/test on Debian 12
+    name: test-env/test --all on Debian 12
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     # The lab needs Debian's packages and the right to create network namespaces. --init reaps the processes that it kills.
     container:
-      image: rust:1-bookworm
+      image: rust:1.95.0-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: test-env/test
-      - uses: actions/upload-artifact@v4
+      - run: test-env/test --all
+      - uses: actions/upload-artifact@v7
         if: failure()
         with:
           name: test-logs
@@ -51,7 +51,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: sudo apt-get update && xargs sudo apt-get install -y <<<"$BUILD_PACKAGES"
       - run: test-env/release-tests/minimum-rust
 
@@ -60,8 +60,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v4
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/checkout@v7
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: ${{ runner.temp }}/bin/micromamba
       - run: echo "$RUNNER_TEMP/bin" >>"$GITHUB_PATH"
@@ -73,7 +73,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: sudo apt-get update && xargs sudo apt-get install -y <<<"$BUILD_PACKAGES"
       - run: rustup toolchain install --profile minimal nightly && cargo install --locked cargo-fuzz
       - run: RUSTUP_TOOLCHAIN=nightly fuzz/run 30

@@ -37,10 +37,10 @@ jobs:
           - test-env/release-tests/recipes
           - test-env/fresh
     container:
-      image: rust:1-bookworm
+      image: rust:1.95.0-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # test-env/release-tests/upgrade builds the last release.
           fetch-depth: 0
@@ -51,7 +51,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: cargo install --locked cargo-deny
       - run: test-env/lint advisories
 
@@ -59,15 +59,15 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     container:
-      image: rust:1-bookworm
+      image: rust:1.95.0-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: packaging/build-release
       - run: test-env/release-tests/artefacts
       # test-env/release-tests/kubernetes fetches Kubernetes and etcd with micromamba.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
@@ -75,7 +75,7 @@ jobs:
       - run: rustup target add aarch64-unknown-linux-gnu
       - run: packaging/build-release --arm64
       - run: test-env/release-tests/arm64
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: dist
           path: target/dist
@@ -85,7 +85,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: dist
       - run: docker load --input amd64/*.oci.tar
