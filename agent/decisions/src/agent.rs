@@ -274,7 +274,6 @@ impl Agent {
             }
         }
         if !reports.is_empty() {
-            self.reachability.handle_heartbeat();
             self.handle(now, Input::ReportsReceived(reports));
         }
     }

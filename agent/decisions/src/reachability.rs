@@ -34,8 +34,6 @@ pub struct ClientFrame {
     pub mac: [u8; 6],
     /// The address of its sender, if that is a neighbour that this host can probe.
     pub neighbour: Option<IpAddr>,
-    /// Whether it is an ARP request rather than an IP packet.
-    pub is_arp: bool,
 }
 
 /// How well the peers hear this host.
@@ -56,10 +54,6 @@ pub(crate) struct Peers {
 pub struct Reachability {
     probers: PerVersion<Prober>,
     peers: Peers,
-    /// Whether a peer's ARP frames have arrived without its heartbeats, and no IP packet since. A port filter may pass nothing else.
-    receives_only_arp: bool,
-    /// Whether a client's IP packet has arrived since the peers became unresponsive.
-    receives_ip: bool,
     /// Set if a frame from outside the cluster has arrived that the core does not know about: whether a probed machine sent one.
     contact: Option<bool>,
 }
@@ -70,8 +64,6 @@ impl Reachability {
         Reachability {
             probers: PerVersion { v4: Prober::new(timing), v6: Prober::new(timing) },
             peers: Peers::default(),
-            receives_only_arp: false,
-            receives_ip: false,
             contact: None,
         }
     }
@@ -94,7 +86,7 @@ impl Reachability {
     /// Handles a reply that was addressed to this host.
     pub fn handle_reply(&mut self, address: IpAddr, mac: [u8; 6]) {
         if self.probers.get_mut(version_of(&address)).handle_reply(address, mac) {
-            self.record_contact(address.is_ipv4(), true);
+            self.contact = Some(true);
         }
     }
 
@@ -105,7 +97,7 @@ impl Reachability {
         }
         let PerVersion { v4, v6 } = &mut self.probers;
         let is_from_target = v4.handle_frame_from(frame.mac) | v6.handle_frame_from(frame.mac);
-        self.record_contact(frame.is_arp, is_from_target);
+        self.contact = self.contact.max(Some(is_from_target));
     }
 
     /// Returns the time of the next poll, if there is anything to probe.
@@ -123,22 +115,9 @@ impl Reachability {
         self.next_deadline().is_some()
     }
 
-    /// Returns whether client frames are needed, to find a client to probe or to see whether anything but ARP arrives.
+    /// Returns whether client frames are needed to find a client to probe.
     pub(crate) fn wants_client_frames(&self) -> bool {
-        self.receives_only_arp
-            || self.peers.unresponsive > 0 && !self.receives_ip
-            || self.probers().any(Prober::probes_clients)
-                && !self.probers().any(Prober::has_responsive_target)
-    }
-
-    /// Records that the ARP frames of a peer arrive although its heartbeats do not.
-    pub(crate) fn handle_arp_without_heartbeats(&mut self) {
-        self.receives_only_arp |= !self.receives_ip;
-    }
-
-    /// Records that a peer's heartbeat has arrived.
-    pub(crate) fn handle_heartbeat(&mut self) {
-        self.receives_only_arp = false;
+        self.probers().any(Prober::probes_clients) && !self.probers().any(Prober::has_responsive_target)
     }
 
     /// Returns whether [`Self::poll`] has any work to do.
@@ -150,7 +129,6 @@ impl Reachability {
     pub(crate) fn poll(&mut self, now: Time, peers: Peers) -> Vec<Probe> {
         let before = std::mem::replace(&mut self.peers, peers);
         let has_lost_peer = peers.unresponsive > before.unresponsive;
-        self.receives_ip &= !has_lost_peer;
         let needs_check = has_lost_peer || peers.miss_frames && !before.miss_frames;
         let poll = |version| self.probers.get_mut(version).poll(now, peers, needs_check);
         IpVersion::BOTH.map(poll).into_iter().flatten().collect()
@@ -158,13 +136,12 @@ impl Reachability {
 
     /// Returns whether the probes of each IP version are answered.
     pub(crate) fn results(&self) -> Answered {
-        let v4 = if self.receives_only_arp { Some(false) } else { self.probers.v4.result() };
-        PerVersion { v4, v6: self.probers.v6.result() }
+        PerVersion { v4: self.probers.v4.result(), v6: self.probers.v6.result() }
     }
 
     /// Returns whether the latest probe was answered in an IP version whose probes still count as failing.
     pub(crate) fn is_improving(&self) -> bool {
-        !self.receives_only_arp && self.probers().any(Prober::is_improving)
+        self.probers().any(Prober::is_improving)
     }
 
     /// Records that the agent has been stalled, so that its earlier replies are outdated.
@@ -175,15 +152,6 @@ impl Reachability {
     /// Returns whether a frame from outside the cluster has arrived since the last call and, if so, whether a probed machine sent one.
     pub(crate) fn take_contact(&mut self) -> Option<bool> {
         self.contact.take()
-    }
-
-    fn record_contact(&mut self, is_arp: bool, is_from_target: bool) {
-        if !is_arp {
-            (self.receives_ip, self.receives_only_arp) = (true, false);
-        }
-        if !self.receives_only_arp {
-            self.contact = self.contact.max(Some(is_from_target));
-        }
     }
 
     fn probers(&self) -> impl Iterator<Item = &Prober> {

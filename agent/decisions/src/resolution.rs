@@ -39,8 +39,6 @@ const JOINING_INTERVAL: Duration = Duration::from_millis(300);
 const ARP_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a foreign host continues to be reported after its last reply.
 const FOREIGN_HOST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between proofs while a peer is not acknowledging this host, in case ARP is all that the peer receives.
-const URGENT_INTERVAL: Duration = Duration::from_millis(150);
 /// Maximum number of VIPs to probe.
 const ADDRESSES_MAX: usize = 8;
 /// Minimum protocol version of hosts that send proofs.
@@ -94,7 +92,6 @@ pub struct ResolutionMonitor {
     pub holder: VipHolder,
     next_tick: Time,
     next_proof: PerVersion<Time>,
-    next_urgent_proof: Time,
     /// When the last ARP request was sent.
     last_request: Time,
     proofs: Proofs,
@@ -152,8 +149,8 @@ impl ResolutionMonitor {
         self.holder.poll(local.now, local.is_joining())
     }
 
-    /// Records a reply. Returns the sender's name if it is a proof from a peer.
-    pub fn record_reply<'a>(&mut self, local: &LocalState<'a>, reply: Reply) -> Option<&'a str> {
+    /// Records a reply for a VIP.
+    pub fn record_reply(&mut self, local: &LocalState<'_>, reply: Reply) {
         let (config, agent) = (local.config(), local.agent);
         let peers = || config.hosts.iter().map(|host| host.name.as_str()).filter(|it| *it != local.name());
         let peer = peers().find(|peer| agent.peer_mac(peer) == Some(reply.sender));
@@ -170,18 +167,16 @@ impl ResolutionMonitor {
         if !is_expected || peer.is_none() && are_all_known() {
             self.foreign_host =
                 Some((local.now, ForeignHost { address: reply.vip.to_string(), mac: machine }));
-            return None;
+            return;
         }
-        let peer = peer?;
+        let Some(peer) = peer else { return };
         if reply.is_multicast {
             self.proofs.record(local.now, peer, version_of(&reply.vip));
-            return Some(peer);
-        }
-        let probe = self.vip_probes.get_mut(&reply.vip)?;
-        if probe.owner.as_ref().is_none_or(|owner| owner == peer) {
+        } else if let Some(probe) = self.vip_probes.get_mut(&reply.vip)
+            && probe.owner.as_ref().is_none_or(|owner| owner == peer)
+        {
             probe.tracker.record_reply();
         }
-        None
     }
 
     /// Returns whether this host replies on behalf of hosts whose own replies are blocked.
@@ -237,7 +232,7 @@ impl ResolutionMonitor {
             (false, false) => REQUEST_INTERVALS[0],
         };
         // Routers count broadcasts towards their rate limits, and the router probes may be urgent.
-        let is_checking = !local.is_joining() && local.agent.unresponsive_peers(now).next().is_some();
+        let is_checking = !local.is_joining() && local.agent.unresponsive_peers(now) > 0;
         for vip in vips {
             let version = version_of(&vip);
             let Some((source, owner)) = local.request_source(version) else { continue };
@@ -272,22 +267,12 @@ impl ResolutionMonitor {
         }
         for (index, version) in versions(&config.vips).into_iter().enumerate() {
             let next = self.next_proof.get_mut(version);
-            let is_urgent = version == IpVersion::V4
-                && now >= self.next_urgent_proof
-                && agent.unresponsive_peers(now).any(|(peer, heard)| {
-                    now.since(heard) < URGENT_INTERVAL
-                        && agent.live_report(peer).is_some_and(|it| it.state.is_serving())
-                });
-            if !is_urgent && now < *next || version == IpVersion::V4 && !budget.spend(now, BACKGROUND) {
+            if now < *next || version == IpVersion::V4 && !budget.spend(now, BACKGROUND) {
                 continue;
             }
-            if is_urgent {
-                self.next_urgent_proof = now + URGENT_INTERVAL;
-            } else {
-                // Keep to the schedule, so that a late tick does not delay subsequent proofs.
-                let interval = proofs::interval(config.hosts.len(), index > 0);
-                *next = (*next + interval).max(now + interval * 3 / 4);
-            }
+            // Keep to the schedule, so that a late tick does not delay subsequent proofs.
+            let interval = proofs::interval(config.hosts.len(), index > 0);
+            *next = (*next + interval).max(now + interval * 3 / 4);
             let source = local.addresses.get(version).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
             let vip = config.vips.iter().find(|vip| version_of(vip) == version);
             due.extend(vip.map(|vip| Transmit { kind: FrameKind::Proof, source, vip: *vip }));

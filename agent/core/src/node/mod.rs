@@ -395,7 +395,7 @@ impl Node {
         // An agent that was stalled itself cannot tell how late the acknowledgements were.
         let was_awake =
             !self.has_stalled(now) && self.last_stall.is_none_or(|at| now.since(at) > self.timing.lease);
-        if was_awake && self.unresponsive_peers(now).next().is_some() {
+        if was_awake && self.unresponsive_peers(now) > 0 {
             self.record_network_fault(now);
         } else if !was_awake {
             self.connectivity.damper.record_fault(now);

@@ -75,12 +75,11 @@ impl Node {
         Grade { probes: PerVersion { v4, v6 }, ..Grade::default() }
     }
 
-    /// Returns the running peers that do not acknowledge this host in time, each with the time when it was last heard.
-    /// There are none if a majority does.
-    pub fn unresponsive_peers(&self, now: Time) -> impl Iterator<Item = (&str, Time)> {
+    /// Returns the number of live peers that do not acknowledge this host in time. There are none if a majority does.
+    pub fn unresponsive_peers(&self, now: Time) -> usize {
         let (limit, is_acked) = (self.ack_timeout(), self.is_acked_within(now, self.ack_timeout()));
         let is_late = move |p: &&Peer| !is_acked && !p.has_acked_within(now, limit);
-        self.membership.live_peers().filter(is_late).map(|p| (p.report.host.as_str(), p.heard))
+        self.membership.live_peers().filter(is_late).count()
     }
 
     /// Returns whether nothing suggests a fault between this host and any other in the config.
@@ -194,7 +193,7 @@ impl Node {
 
     /// Returns whether this host must leave the view, or stay out of it.
     pub(super) fn must_leave_view(&self, now: Time) -> bool {
-        let cannot_wait = || self.unresponsive_peers(now).next().is_some();
+        let cannot_wait = || self.unresponsive_peers(now) > 0;
         let cannot_hand_over = || self.is_long_outranked(now) && !self.must_hand_over(now);
         let yields = self.connectivity.failure.is_some()
             && self.better_peers(now).next().is_some()

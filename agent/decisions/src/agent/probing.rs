@@ -1,8 +1,6 @@
 //! Connects the router probes to the core.
 
 use std::net::IpAddr;
-use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use onemac_core::grade::ProbeState;
 use onemac_core::node::Input;
@@ -41,15 +39,6 @@ impl Agent {
         probes
     }
 
-    /// Handles an unsolicited ARP reply for a VIP from a peer, which arrived at some time between `earliest` and `now`.
-    pub fn handle_peer_arp(&mut self, now: Time, earliest: Time, host: &str) {
-        let heartbeat = self.configs.active().timing.heartbeat;
-        let is_evidence = |heard| follows_missing_heartbeat(heartbeat, heard, earliest..=now);
-        if self.unresponsive_peers(now).any(|(peer, heard)| peer == host && is_evidence(heard)) {
-            self.reachability.handle_arp_without_heartbeats();
-        }
-    }
-
     fn current_probe_state(&self) -> ProbeState {
         let vips = &self.configs.active().vips;
         ProbeState {
@@ -61,31 +50,10 @@ impl Agent {
 
     fn peers(&self, now: Time) -> Peers {
         Peers {
-            unresponsive: self.unresponsive_peers(now).count(),
+            unresponsive: self.unresponsive_peers(now),
             miss_frames: self.exchange.peers_miss_frames(),
             miss_probes: self.peer_misses_our_probes(),
             are_steady: self.reaches_all_peers(now),
         }
-    }
-}
-
-/// Returns whether a frame shows that a peer is still running although its heartbeats are missing. One that may have arrived before
-/// the next heartbeat was due does not, because the peer may have failed right after sending it.
-fn follows_missing_heartbeat(heartbeat: Duration, heard: Time, arrival: RangeInclusive<Time>) -> bool {
-    arrival.start().since(heard) >= heartbeat && arrival.end().since(heard) > heartbeat * 2
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn arp_frame_that_waited_in_the_socket_does_not_show_a_running_peer() {
-        let ms = Time::from_millis;
-        let shows = |earliest, now| {
-            follows_missing_heartbeat(Duration::from_millis(50), ms(1000), ms(earliest)..=ms(now))
-        };
-        assert!(shows(1050, 1125) && shows(1125, 1125));
-        assert!(!shows(975, 1125) && !shows(1049, 1125) && !shows(1090, 1100));
     }
 }

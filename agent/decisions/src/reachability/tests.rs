@@ -50,8 +50,8 @@ impl Host {
         self.reachability.results().v4
     }
 
-    fn client_frame(&mut self, neighbour: Option<IpAddr>, is_arp: bool) {
-        self.reachability.handle_client_frame(ClientFrame { mac: MAC, neighbour, is_arp });
+    fn client_frame(&mut self, neighbour: Option<IpAddr>) {
+        self.reachability.handle_client_frame(ClientFrame { mac: MAC, neighbour });
     }
 }
 
@@ -90,7 +90,7 @@ fn router_that_returns_is_confirmed_soon_after_its_first_frame() {
     let mut host = Host::settled();
     assert_eq!(host.run(5000, HEALTHY, |_, _| false), Some(false));
     host.reachability.take_contact();
-    host.client_frame(None, false);
+    host.client_frame(None);
     assert_eq!(host.reachability.take_contact(), Some(true));
     assert_eq!(host.run(1100, HEALTHY, |_, _| true), Some(true));
 }
@@ -140,30 +140,17 @@ fn router_that_has_never_replied_counts_only_while_the_peers_hear_badly() {
 fn client_is_probed_only_without_a_router_and_is_replaced_when_it_leaves() {
     let mut routed = Host::settled();
     routed.run(3000, HEALTHY, |_, _| false);
-    routed.client_frame(Some(OTHER), false);
+    routed.client_frame(Some(OTHER));
     assert_eq!(routed.run(3000, HEALTHY, |_, target| target == OTHER), Some(false));
 
     let mut host = Host::new(&[]);
     for client in [ROUTER, OTHER] {
         assert!(host.reachability.wants_client_frames());
-        host.client_frame(Some(client), false);
+        host.client_frame(Some(client));
         assert_eq!(host.run(2000, HEALTHY, |_, target| target == client), Some(true));
         assert!(!host.reachability.wants_client_frames());
         assert_eq!(host.run(3000, HEALTHY, |_, _| false), None);
     }
-}
-
-#[test]
-fn arp_replies_do_not_count_while_nothing_else_arrives() {
-    let mut host = Host::settled();
-    host.run(200, SILENT, |_, _| true);
-    host.reachability.take_contact();
-    host.reachability.handle_arp_without_heartbeats();
-    host.client_frame(None, true);
-    assert_eq!((host.run(2000, SILENT, |_, _| true), host.reachability.take_contact()), (Some(false), None));
-    host.client_frame(None, false);
-    host.reachability.handle_arp_without_heartbeats();
-    assert_eq!(host.reachability.results().v4, Some(true));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use onemac_decisions::delivery::versions;
 use onemac_decisions::reachability::ClientFrame;
 use onemac_rules::MacAddr;
 
-use super::resolution::{ProbeContext, ReceivedFrame};
+use super::resolution::ProbeContext;
 use super::sockets::LocalAddresses;
 use super::{Probes, tap, targets, version_of};
 use crate::daemon::context::Context;
@@ -53,11 +53,8 @@ impl Probes {
                 seen: self.monitor.history(),
             });
         }
-        for heard in self.resolution.take_received() {
-            match heard {
-                ReceivedFrame::Reply(address, mac) => agent.reachability.handle_reply(address, mac.0),
-                ReceivedFrame::PeerArp(host, earliest) => agent.handle_peer_arp(now, earliest, &host),
-            }
+        for (address, mac) in self.resolution.take_received() {
+            agent.reachability.handle_reply(address, mac.0);
         }
         for frame in self.prober.clients.iter().flat_map(tap::frames) {
             let frame = client_frame(&frame, path.mac, config, &self.own);
@@ -110,15 +107,13 @@ fn client_frame(
     own: &LocalAddresses,
 ) -> Option<ClientFrame> {
     let mac = frame.get(6..)?.first_chunk().copied().filter(|mac| *mac != own_mac)?;
-    let (sender, is_arp) = match (parse_request(frame), frame.get(12..14)?) {
-        (Some(((_, sender), target)), _) => {
-            config.vips.contains(&target).then_some((sender, target.is_ipv4()))?
-        }
+    let sender = match (parse_request(frame), frame.get(12..14)?) {
+        (Some(((_, sender), target)), _) => config.vips.contains(&target).then_some(sender)?,
         _ if !tap::is_client_frame(frame, own_mac, config, own) => return None,
-        (_, [0x08, 0x00]) => (IpAddr::from(*frame.get(26..)?.first_chunk::<4>()?), false),
-        (_, [0x86, 0xdd]) => (IpAddr::from(*frame.get(22..)?.first_chunk::<16>()?), false),
+        (_, [0x08, 0x00]) => IpAddr::from(*frame.get(26..)?.first_chunk::<4>()?),
+        (_, [0x86, 0xdd]) => IpAddr::from(*frame.get(22..)?.first_chunk::<16>()?),
         _ => return None,
     };
     let neighbour = Some(sender).filter(|it| own.is_on_link(*it) && !targets::is_member(config, *it));
-    Some(ClientFrame { mac, neighbour, is_arp })
+    Some(ClientFrame { mac, neighbour })
 }

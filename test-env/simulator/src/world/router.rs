@@ -65,7 +65,7 @@ impl World {
         }
         let (address, mac) = if self.router.down == 0 { (ADDRESS, MAC) } else { (OTHER_ADDRESS, OTHER_MAC) };
         let neighbour = (self.config.router == Router::None).then_some(address.into());
-        let frame = ClientFrame { mac, neighbour, is_arp: false };
+        let frame = ClientFrame { mac, neighbour };
         let recipients = self.config.relay.map(|_| self.route_client_frames());
         for host in
             (0..self.hosts.len()).filter(|host| recipients.as_ref().is_none_or(|it| it.contains(host)))

@@ -51,22 +51,13 @@ impl ProbeContext<'_> {
     }
 }
 
-/// A received frame that is relevant to the reachability probes.
-pub(super) enum ReceivedFrame {
-    /// A reply to this host from the machine with this address.
-    Reply(IpAddr, MacAddr),
-    /// A peer's unsolicited ARP reply for a VIP, and the earliest time at which it can have arrived.
-    PeerArp(String, Time),
-}
-
 /// The sockets and state of the address resolution probes.
 #[derive(Default)]
 pub struct ResolutionProbes {
     monitor: ResolutionMonitor,
     sockets: Option<ReplySockets>,
-    received: Vec<ReceivedFrame>,
-    /// When the sockets were last read.
-    last_read: Time,
+    /// The senders of replies to the router probes.
+    received: Vec<(IpAddr, MacAddr)>,
     proxy: ReplyProxy,
     /// The MAC addresses of the routers that have replied.
     routers: BTreeMap<IpAddr, [u8; 6]>,
@@ -114,11 +105,10 @@ impl ResolutionProbes {
             let received = self.handle_reply(here, &frame);
             self.received.extend(received);
         }
-        self.last_read = here.now;
     }
 
-    /// Returns the frames collected for the reachability probes since the last call.
-    pub(super) fn take_received(&mut self) -> Vec<ReceivedFrame> {
+    /// Returns the replies to the router probes since the last call.
+    pub(super) fn take_received(&mut self) -> Vec<(IpAddr, MacAddr)> {
         std::mem::take(&mut self.received)
     }
 
@@ -134,8 +124,8 @@ impl ResolutionProbes {
         self.monitor.holder = VipHolder::known(now, mac);
     }
 
-    /// Processes an ARP reply or neighbour advertisement.
-    fn handle_reply(&mut self, here: &ProbeContext<'_>, frame: &[u8]) -> Option<ReceivedFrame> {
+    /// Processes an ARP reply or neighbour advertisement. Returns its sender if it may answer a router probe.
+    fn handle_reply(&mut self, here: &ProbeContext<'_>, frame: &[u8]) -> Option<(IpAddr, MacAddr)> {
         let (address, mac) = parse_reply(frame)?;
         let sender: [u8; 6] = *frame.get(6..)?.first_chunk()?;
         if sender == here.path.mac {
@@ -145,14 +135,14 @@ impl ResolutionProbes {
             if here.agent.reachability.router_states().any(|(router, _)| router == address) {
                 self.routers.insert(address, mac.0);
             }
-            return frame.starts_with(&here.path.mac).then_some(ReceivedFrame::Reply(address, mac));
+            return frame.starts_with(&here.path.mac).then_some((address, mac));
         }
         // The router of a routed network answers for every address, including a VIP that it delivers to another host.
         if self.routers.values().any(|router| *router == mac.0) && moves_vips_by_hook(&here.context.config) {
             return None;
         }
         let reply = Reply { vip: address, advertised: mac.0, sender, is_multicast: frame[0] & 1 == 1 };
-        let peer = here.with_state(|local| self.monitor.record_reply(local, reply).map(str::to_owned));
-        peer.filter(|_| address.is_ipv4()).map(|peer| ReceivedFrame::PeerArp(peer, self.last_read))
+        here.with_state(|local| self.monitor.record_reply(local, reply));
+        None
     }
 }
