@@ -101,10 +101,9 @@ pub struct Report {
     pub state: HostState,
     /// The host's weight, in the range 0..=100.
     pub weight: u8,
-    /// Whether the host is isolated and acquires no more slices.
+    /// Whether the host promises to declare no peer down without notice, so that leases need not wait for its acknowledgements.
     ///
-    /// Either it has received no frame from another host in this incarnation, or it has received none for too long and
-    /// is ending the incarnation. A joining host starts listening on the first frame.
+    /// A joining host that sets this is out of the view, and has yet to start its listening period. A serving host keeps its slices.
     #[serde(rename = "deaf")]
     pub isolated: bool,
     /// Whether the host is joining and only has to finish listening before it serves, or may soon take over without a
@@ -169,7 +168,7 @@ impl Report {
 const BASE_PROTOCOL_VERSION: u8 = 7;
 
 /// The protocol version that this binary implements.
-pub const PROTOCOL_VERSION: u8 = 10;
+pub const PROTOCOL_VERSION: u8 = 11;
 
 /// Additional report fields that hosts with protocol version 7 do not know. A rule that depends on one of them only
 /// applies to peers that support version 8 ([`crate::node::Node::protocol_version`]).

@@ -97,7 +97,8 @@ impl Roles {
         let mut claims = None;
         let mut transitions = self.assign(agent.configs.active(), |service, before| {
             let claims = claims.get_or_insert_with(|| agent.own_claims());
-            if holds(claims, &service.name) {
+            // A joining host has no lease, although it claims its old slices until its kernel has dropped them.
+            if holds(claims, &service.name) && agent.state() != HostState::Joining {
                 return Role::Active;
             }
             if matches!(agent.state(), HostState::Leaving | HostState::Left) {

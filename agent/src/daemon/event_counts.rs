@@ -25,7 +25,7 @@ impl EventCounts {
     pub fn record_event(&mut self, event: &Event) {
         let c = &mut self.counters;
         match event {
-            Event::Stalled { .. } | Event::LeaseExpired | Event::RenewalFailed => c.leases_expired += 1,
+            _ if event.is_lost_lease() => c.leases_expired += 1,
             Event::ViewChanged { .. } => c.views += 1,
             Event::HostDown { .. } => c.hosts_down += 1,
             Event::SlicesMoved { acquired, released, .. } => {

@@ -167,11 +167,14 @@ impl EventLog {
                     Some(_) => self.unhealthy.insert(key).then_some(Kind::ServiceUnhealthy),
                 };
             }
-            Event::DeliveryChanged { no_delivery: true } => Kind::DeliveryFailed,
+            Event::DeliveryChanged { no_delivery: true } | Event::PacketLoss => Kind::DeliveryFailed,
             Event::DeliveryChanged { no_delivery: false } => Kind::DeliveryRestored,
             Event::KernelRefused => Kind::KernelRefused,
             Event::Paused { .. } => Kind::Stalled,
-            Event::Stalled { .. } | Event::LeaseExpired | Event::RenewalFailed => Kind::LeaseExpired,
+            Event::Stalled { .. }
+            | Event::PeerStalled { .. }
+            | Event::LeaseExpired
+            | Event::RenewalFailed => Kind::LeaseExpired,
             Event::Isolated | Event::Unreachable | Event::Outvoted { .. } | Event::NewerVersion { .. } => {
                 Kind::Rejoining
             }

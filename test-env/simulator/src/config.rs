@@ -40,7 +40,7 @@ pub enum Router {
     /// A router that accepts four ARP frames per second from each source, which is the lowest default of a real product.
     LimitsEachSource,
     /// A router that replies to only one ARP request per second from the whole network. No real product is known to do that, so
-    /// only safety and eventual recovery are required.
+    /// only safety and eventual recovery are required, in a series of its own.
     RateLimited,
     /// There is no router. The clients are neighbours, and one of them is discovered when it sends a frame.
     None,
@@ -86,6 +86,8 @@ pub struct Config {
     /// Whether hosts send delivery probes. These check every pair of hosts ten times per second, which is expensive
     /// with hundreds of hosts.
     pub probes: bool,
+    /// Whether the delivery probes cover an IPv6 VIP besides the IPv4 one.
+    pub is_dual_stack: bool,
     /// The class of faults to inject.
     pub kind: RunKind,
     /// Duration of the fault injection phase, in milliseconds from the start of the run.
@@ -123,12 +125,16 @@ impl Config {
             && host as u64 % 2 == self.seed / 50 % 2
     }
 
-    /// Returns the protocol version whose report fields a host exchanges. In one out of 25 runs, every second host has that of the
-    /// previous release.
+    /// Returns the protocol version whose report fields a host exchanges. In one out of 25 runs, every second host has that of
+    /// one of the two previous releases.
     pub fn protocol(&self, host: usize) -> u8 {
-        let is_previous =
-            self.relay.is_none() && self.seed % 25 == 13 && host as u64 % 2 == self.seed / 25 % 2;
-        if self.is_earlier_release(host) { VERSION } else { PROTOCOL_VERSION - u8::from(is_previous) }
+        if self.is_earlier_release(host) {
+            VERSION
+        } else if self.relay.is_none() && self.seed % 25 == 13 && host as u64 % 2 == self.seed / 25 % 2 {
+            PROTOCOL_VERSION - 1 - u8::from((self.seed / 50).is_multiple_of(3))
+        } else {
+            PROTOCOL_VERSION
+        }
     }
 
     /// Returns `timing.reset_after`. It has its default in runs with pauses and in every fourth other run, and is zero in the rest,
@@ -162,8 +168,9 @@ impl Config {
     pub fn pauses_from_seed(seed: u64, hosts: Option<usize>) -> Self {
         let config = Self::faults_from_seed(seed, hosts, Some(Partition::Serve));
         let kind = RunKind::Pauses(SimRng::new(seed, 18).below(config.hosts as u64) as usize);
-        Config { kind, frames_every_ms: 100, connections_end: 0, fault_phase_ms: 18_000, ..config }
-            .with_warmup()
+        // Without a router or clients, nothing shows a lone host that its link works.
+        let frames_every_ms = if config.router == Router::None { 100 } else { config.frames_every_ms };
+        Config { kind, frames_every_ms, connections_end: 0, fault_phase_ms: 18_000, ..config }.with_warmup()
     }
 
     /// Derives a run whose faults never heal from a seed.
@@ -199,7 +206,7 @@ impl Config {
         let mut site = SimRng::new(seed, 14);
         let (is_pair, router) = (
             site.chance(400),
-            site.pick(&[Router::Plain, Router::Plain, Router::LimitsEachSource, Router::RateLimited]),
+            site.pick(&[Router::Plain, Router::Plain, Router::LimitsEachSource, Router::Plain]),
         );
         let hosts = hosts.unwrap_or(if is_pair { 2 } else { 3 + rng.below(7) as usize });
         let mut other = SimRng::new(seed, 6);
@@ -229,6 +236,7 @@ impl Config {
             ]),
             frames_every_ms: other.pick(&[100, 100, 2000, 0]),
             probes: true,
+            is_dual_stack: site.chance(500),
             kind,
             fault_phase_ms: rng.between(3, 9) * lease,
             mutation: None,

@@ -48,6 +48,9 @@ struct Arguments {
     /// Only runs in which a hypervisor freezes one host.
     #[arg(long, conflicts_with_all = ["admin", "persistent", "relay"])]
     pauses: bool,
+    /// Do the separate series of runs behind a router that answers one ARP request per second. It checks only safety and recovery.
+    #[arg(long, conflicts_with_all = ["admin", "persistent", "pauses", "relay"])]
+    rate_limited: bool,
     /// Do the separate series of runs with `link: relay`, in which the router has a neighbour cache.
     #[arg(long, conflicts_with_all = ["policy", "admin", "persistent", "without", "threads", "no_shrink"])]
     relay: bool,
@@ -94,6 +97,7 @@ fn main() -> ExitCode {
             (true, _) => Runs::Admin,
             (_, true) => Runs::Persistent,
             _ if arguments.pauses => Runs::Pauses,
+            _ if arguments.rate_limited => Runs::RateLimited,
             _ => Runs::Mixed,
         },
         mutation: arguments.without,
@@ -174,10 +178,11 @@ fn print(summary: &Summary, seconds: f64) {
     };
     println!("{} runs, {:.0} s of cluster time in {seconds:.1} s", summary.runs, summary.lasted as f64 / 1e9);
     println!(
-        "{} faults, {} datagrams, {} kernel changes",
+        "{} faults, {} datagrams, {} kernel changes, {} lost leases",
         summary.counts.faults.values().sum::<u64>(),
         summary.counts.datagrams,
-        summary.counts.commits
+        summary.counts.commits,
+        summary.counts.lost_leases
     );
     let kinds: Vec<String> =
         summary.counts.faults.iter().map(|(kind, count)| format!("{kind} {count}")).collect();

@@ -31,6 +31,7 @@ pub fn config(hosts: usize, partition: Partition) -> Config {
         connections_end: CONNECTIONS_CLOSE_PERMILLE,
         frames_every_ms: 100,
         probes: true,
+        is_dual_stack: true,
         kind: RunKind::AnyFault,
         fault_phase_ms: 8000,
         mutation: None,

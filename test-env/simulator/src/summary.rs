@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use onemac_core::node::{Mutation, Partition};
 
 use crate::clock::SimTime;
-use crate::config::Config;
+use crate::config::{Config, Router};
 use crate::fault::plan;
 use crate::run::run_to_end;
 use crate::world::{Counts, ToleratedOverlaps, Violation};
@@ -22,6 +22,8 @@ pub enum Runs {
     Persistent,
     /// Only runs in which one host is frozen.
     Pauses,
+    /// Mixed runs behind [`Router::RateLimited`].
+    RateLimited,
 }
 
 /// Specifies which runs to execute.
@@ -50,6 +52,9 @@ impl Series {
     pub fn config(&self, seed: u64) -> Config {
         let config = match self.runs {
             Runs::Mixed => Config::from_seed(seed, self.hosts, self.partition),
+            Runs::RateLimited => {
+                Config { router: Router::RateLimited, ..Config::from_seed(seed, self.hosts, self.partition) }
+            }
             Runs::Admin => Config::admin_from_seed(seed, self.hosts),
             Runs::Pauses => Config::pauses_from_seed(seed, self.hosts),
             Runs::Persistent => Config::persistent_from_seed(seed, self.hosts, self.partition),
@@ -99,6 +104,7 @@ pub fn run_all(series: &Series, progress: impl Fn(u64) + Sync) -> Summary {
             total.counts.impact_checked += outcome.counts.impact_checked;
             total.counts.datagrams += outcome.counts.datagrams;
             total.counts.router_probes += outcome.counts.router_probes;
+            total.counts.lost_leases += outcome.counts.lost_leases;
             total.counts.commits += outcome.counts.commits;
             total.counts.list_requests += outcome.counts.list_requests;
             total.counts.lists += outcome.counts.lists;

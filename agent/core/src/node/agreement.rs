@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::{Broken, Event, Node};
 use crate::grade::GRADED_PROTOCOL;
 use crate::ownership::Table;
-use crate::report::{Report, ServingRole};
+use crate::report::{Report, ServingRole, service_slices};
 use crate::service::Mode;
 use crate::view::{Member, View, ViewId};
 
@@ -123,13 +123,16 @@ impl Node {
         }
         let mut holds = self.holds.clone();
         for service in self.cluster.services.iter().filter(|s| s.mode == Mode::Single { preempt: false }) {
-            let Some(table) = self.table(&service.name) else { continue };
-            let mine = table.owner(0) == Some(self.me.as_str());
-            let accepted = self.handover.held.get(&service.name).map_or(0, |held| held.accepted.len());
-            match mine {
-                true if accepted == table.slice_count() => drop(holds.insert(service.name.clone())),
-                false if accepted == 0 => drop(holds.remove(&service.name)),
-                _ => {}
+            let name = &service.name;
+            let Some(table) = self.table(name) else { continue };
+            let is_mine = table.owner(0) == Some(self.me.as_str());
+            let accepted = self.handover.held.get(name).map_or(0, |held| held.accepted.len());
+            // A host that is rejoining still has the table of its previous incarnation.
+            let has_moved = || self.live_reports().any(|it| !service_slices(&it.claims, name).is_empty());
+            if is_mine && accepted == table.slice_count() {
+                holds.insert(name.clone());
+            } else if accepted == 0 && (!is_mine || !self.serves() && has_moved()) {
+                holds.remove(name);
             }
         }
         if holds != self.holds {

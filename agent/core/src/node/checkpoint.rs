@@ -14,7 +14,7 @@ use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::membership::{Peer, PeerAckState};
-use super::{Action, Broken, ConnectionTracking, Event, Node, Partition, Phase};
+use super::{Action, Broken, ConnectionTracking, Event, Node, Partition, Phase, Promise};
 use crate::report::{Claims, HostState, Report, Stamp};
 use crate::slice_states::SliceStates;
 use crate::time::{Time, Timing};
@@ -191,13 +191,7 @@ impl Node {
 
     /// Saves the checkpoint for the next agent. This must happen before sending the report that depends on it.
     pub(super) fn save_checkpoint(&mut self) {
-        // Just after a config change, there may be live hosts outside the view, which the next agent would miss.
-        let view = self
-            .agreement
-            .view
-            .as_ref()
-            .filter(|v| self.phase == Phase::Serving && self.view_covers_serving_peers(v));
-        let Some(view) = view else {
+        let Some(view) = self.resumable_view().filter(|_| self.phase == Phase::Serving) else {
             if self.checkpoints.saved.take().is_some() {
                 self.actions.push_back(Action::SaveCheckpoint(None));
             }
@@ -221,6 +215,13 @@ impl Node {
         self.actions.push_back(Action::SaveCheckpoint(Some(checkpoint)));
     }
 
+    /// Returns the view, unless the next agent must start a new incarnation. It would not know of a promise, or of live hosts that are
+    /// outside the view just after a config change.
+    fn resumable_view(&self) -> Option<&View> {
+        let view = self.agreement.view.as_ref()?;
+        (self.promise == Promise::None && self.view_covers_serving_peers(view)).then_some(view)
+    }
+
     /// Returns the most recently saved checkpoint.
     pub fn saved_checkpoint(&self) -> Option<Box<Checkpoint>> {
         self.checkpoints.saved.clone()
@@ -238,7 +239,7 @@ impl Node {
 
     /// Returns the checkpoint for an agent that comes back after a leave in which no other host took over.
     pub(super) fn checkpoint_after_leave(&self) -> Option<Box<Checkpoint>> {
-        let view = self.agreement.view.as_ref().filter(|view| self.view_covers_serving_peers(view))?;
+        let view = self.resumable_view()?;
         Some(self.with_acks(Box::new(self.new_checkpoint(view))))
     }
 

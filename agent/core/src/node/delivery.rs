@@ -85,7 +85,11 @@ impl Node {
             (it.has_failed, it.run) = (has_fault, 0);
             self.agreement.stale = true;
             self.outbox.queue_broadcast();
-            self.emit(Event::DeliveryChanged { no_delivery: has_fault });
+            self.emit(if yields && has_fault {
+                Event::PacketLoss
+            } else {
+                Event::DeliveryChanged { no_delivery: has_fault }
+            });
         }
         let serves_some_clients = self.has_delivery_failure() && self.has_working_ip_version();
         self.set_grade(Grade { serves_some_clients, ..self.connectivity.grade });

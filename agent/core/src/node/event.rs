@@ -65,7 +65,7 @@ pub enum Event {
     },
     /// The kernel rejected a change, which will be retried.
     KernelRefused,
-    /// This process was stalled for longer than its lease.
+    /// The lease expired because this process was stalled.
     Stalled {
         /// Duration of the stall.
         gap_ms: u64,
@@ -156,6 +156,23 @@ pub enum Event {
         /// Duration of the stall.
         gap_ms: u64,
     },
+    /// The lease expired because a peer whose own heartbeats were interrupted sent an outdated acknowledgement.
+    PeerStalled {
+        /// The peer's name.
+        host: String,
+    },
+    /// This host is handing over its slices because its router probes are being lost, while those of a peer are answered.
+    PacketLoss,
+}
+
+impl Event {
+    /// Returns whether the event reports that this host's lease has expired.
+    pub fn is_lost_lease(&self) -> bool {
+        matches!(
+            self,
+            Event::Stalled { .. } | Event::PeerStalled { .. } | Event::LeaseExpired | Event::RenewalFailed
+        )
+    }
 }
 
 /// The reason why a host that is able to serve is not serving.

@@ -2,8 +2,6 @@
 //!
 //! An isolated host holds no slices and says so in its reports, so that no peer waits for it.
 
-use core::mem::take;
-
 use serde::Serialize;
 
 use super::membership::Peer;
@@ -17,6 +15,8 @@ pub(super) struct Isolation {
     pub last_frame: Time,
     /// Whether this host is out of the view. Every incarnation starts that way, until its first frame.
     pub isolated: bool,
+    /// When the isolation ends, unless a serving peer is heard by then.
+    pub ends_at: Option<Time>,
 }
 
 impl Node {
@@ -32,10 +32,17 @@ impl Node {
         if !self.isolation.isolated || self.must_stay_out(now) {
             return;
         }
-        self.connectivity.must_settle = false;
-        if take(&mut self.isolation.isolated)
-            && let Phase::Joining { since } = &mut self.phase
-        {
+        if self.is_settling(now) {
+            // No peer seems to be serving. But if frames arrive in bursts, the peers' reports are right behind this one.
+            self.isolation.ends_at.get_or_insert(now + self.timing.heartbeat);
+        } else {
+            self.end_isolation(now);
+        }
+    }
+
+    /// Starts the listening period of a joining host that its peers have not been waiting for.
+    pub(super) fn restart_listening(&mut self, now: Time) {
+        if let Phase::Joining { since } = &mut self.phase {
             *since = now;
             // Earlier reports do not count, because the listening period is only starting now.
             self.membership.peers.values_mut().for_each(|peer| peer.unheard = true);
@@ -43,19 +50,42 @@ impl Node {
         }
     }
 
-    /// Leaves the view if this host must yield, or receives nothing although it considers several peers alive. One silent peer has
-    /// probably failed, but several do not fail at once.
-    ///
-    /// Returns whether that ended the incarnation.
-    pub(super) fn restart_if_isolated(&mut self, now: Time) -> bool {
+    fn end_isolation(&mut self, now: Time) {
+        self.connectivity.must_settle = false;
+        (self.isolation.isolated, self.isolation.ends_at) = (false, None);
+        self.restart_listening(now);
+    }
+
+    /// Returns whether this host receives nothing although it considers several peers alive. One silent peer has probably failed, but
+    /// several do not fail at once.
+    fn hears_nothing(&self, now: Time) -> bool {
         let silence = self.timing.silence_timeout();
         let is_established = |p: &&Peer| now >= p.back + silence;
-        let hears_nothing = now.since(self.isolation.last_frame) >= silence
-            && self.membership.live_peers().filter(is_established).count() >= 2;
-        let leaves = !self.is_rule_disabled(Broken::ServeWhileIsolated)
-            && !self.isolation.isolated
-            && (hears_nothing || self.must_leave_view(now));
-        if !leaves {
+        now.since(self.isolation.last_frame) >= silence
+            && self.membership.live_peers().filter(is_established).count() >= 2
+    }
+
+    /// Leaves the view if this host must yield or receives nothing, and returns whether that ended the incarnation.
+    ///
+    /// Most interruptions are short, so a serving host first [promises](super::promise) not to take over, and waits until its
+    /// acknowledgements are a lease old.
+    pub(super) fn update_isolation(&mut self, now: Time) -> bool {
+        if self.isolation.ends_at.take_if(|at| now >= *at).is_some() && !self.must_stay_out(now) {
+            self.end_isolation(now);
+        }
+        if self.isolation.isolated || self.is_rule_disabled(Broken::ServeWhileIsolated) {
+            return false;
+        }
+        let hears_nothing = self.hears_nothing(now);
+        let is_in_doubt = hears_nothing || self.is_outranked(now) && self.unresponsive_peers(now) > 0;
+        if is_in_doubt
+            && self.serves()
+            && self.is_acked_within(now, self.timing.lease)
+            && self.try_to_promise(now)
+        {
+            return false;
+        }
+        if !hears_nothing && !self.must_leave_view(now) {
             return false;
         }
         // Report this before the kernel has released its slices, so that no host has to expect a takeover from us.

@@ -254,17 +254,18 @@ impl Node {
         let other_slices = is_other(|a, b| {
             (&a.claims, &a.ready, &a.relayed, &a.moving) != (&b.claims, &b.ready, &b.relayed, &b.moving)
         });
-        // A host that has just adopted our view, or has just come back, is waiting for our acknowledgement.
+        // A host that has just adopted our view, has just come back or is in doubt is waiting for our acknowledgement.
         let joins_our_view = self.agreement.view.as_ref().is_some_and(|view| r.view == Some(view.id))
             && old.is_none_or(|o| o.report.view != r.view);
         let was_away = old.is_none_or(|o| self.last_step.since(o.heard) > self.timing.heartbeat * 2);
+        let begins_promise = r.isolated && before.is_some_and(|before| !before.isolated);
         let news = before.map_or_else(Vec::new, |before| events_between(before, r));
         news.into_iter().for_each(|event| self.emit(event));
         if reappears && peer.alive {
             let event = Event::HostAlive { host: r.host.clone(), incarnation: peer.stamp.incarnation };
             self.emit(event);
         }
-        if reappears || joins_our_view || was_away {
+        if reappears || joins_our_view || was_away || begins_promise {
             self.outbox.queue_unicast(r.host.clone());
         }
         if other_slices {
@@ -299,7 +300,9 @@ impl Node {
         self.expire_unlisted_hosts(now);
         self.previous_config = self.previous_config.filter(|&(_, at)| now.since(at) < expiry);
         let mut gone = Vec::new();
-        for peer in self.membership.peers.values_mut().filter(|p| p.alive && now.since(p.heard) >= expiry) {
+        let is_down =
+            |p: &&mut Peer| p.alive && now.since(p.heard) >= expiry && !self.promise.protects(p, now);
+        for peer in self.membership.peers.values_mut().filter(is_down) {
             peer.alive = false;
             gone.push((Arc::clone(&peer.report), now.since(peer.heard).as_millis() as u64));
         }

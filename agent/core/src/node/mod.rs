@@ -13,7 +13,8 @@
 //! `membership` tracks the peers and `agreement` maintains the view. `handover` moves slices, while `connections` and
 //! `orphans` manage their connections. `lease` limits how long the kernel may keep serving on its own, and `policy`
 //! defines what each side of a partition may do. `joining` decides when a host may start serving, while `yielding`,
-//! `isolation` and `delivery` decide when it must stop. `pauses` covers hosts that are frozen for a while.
+//! `isolation` and `delivery` decide when it must stop. `pauses` covers hosts that are frozen for a while, and `promise`
+//! lets a host sit out a short disturbance.
 //! Each module defines its own part of the state. This file combines the parts, dispatches inputs and returns actions.
 
 mod admin;
@@ -29,6 +30,7 @@ mod io;
 mod isolation;
 mod joining;
 mod lease;
+mod lease_loss;
 mod leaving;
 mod majority;
 mod membership;
@@ -40,6 +42,7 @@ mod pauses;
 mod peer_events;
 mod policy;
 mod probe_results;
+mod promise;
 #[cfg(feature = "mutations")]
 mod renumber;
 mod secrets;
@@ -79,6 +82,7 @@ pub use self::orphans::MAX_REQUEST_INTERVAL;
 use self::orphans::Orphans;
 use self::outbox::Outbox;
 pub use self::policy::Partition;
+use self::promise::Promise;
 #[cfg(feature = "mutations")]
 pub use self::renumber::Rename;
 use self::secrets::OtherSecrets;
@@ -141,6 +145,7 @@ pub struct Node {
     membership: Membership,
     joining: Joining,
     isolation: Isolation,
+    promise: Promise,
     agreement: Agreement,
     quorum: Quorum,
     handover: Handover,
@@ -163,6 +168,9 @@ pub struct Node {
     /// When this agent was last stalled.
     #[serde(skip)]
     last_stall: Option<Time>,
+    /// When this agent last resumed from a pause, and how long that was.
+    #[serde(skip)]
+    last_pause: Option<(Time, Duration)>,
     /// Whether this agent has been stalled and sends no report before its next heartbeat.
     is_catching_up: bool,
     staged: Option<Box<Staged>>,
@@ -214,7 +222,7 @@ impl Node {
             partition,
             stamp: Stamp { incarnation, seq: 0 },
             link_up: true,
-            isolation: Isolation { last_frame: now, isolated: false },
+            isolation: Isolation { last_frame: now, ..Isolation::default() },
             agreement: Agreement { stale: true, ..Agreement::default() },
             handover: Handover { held: leftover, stale: true, ..Handover::default() },
             connections: Connections::new(follow),
@@ -255,13 +263,16 @@ impl Node {
     /// Processes one input at time `now`, which must never decrease.
     pub fn handle(&mut self, now: Time, input: Input) {
         let gap = now.since(self.last_step);
+        if let Input::Renewed { until } = input {
+            self.lease.renewed(until);
+        }
         self.check_lease(now, gap);
         // These inputs only store a value, which the next step acts on.
         match input {
             Input::Frame | Input::SwitchFrame if !self.isolation.isolated => {
                 return self.isolation.last_frame = now;
             }
-            Input::Renewed { until } => return self.lease.renewed(until),
+            Input::Renewed { .. } => return,
             Input::Sent { at } => return self.lease.sent(at),
             Input::IncompleteReport { host } => return self.record_peer_contact(now, &host),
             // The report that carried these fields follows as the next input.
@@ -354,7 +365,9 @@ impl Node {
         let alone = Some(self.may_decide_alone_at());
         let Handover { retry_at, deadline, relay_until, next_reset, .. } = self.handover;
         let moves = [retry_at, deadline, relay_until, next_reset, lists, ends, alone];
-        let all = [phase, self.lease_end(), isolated].into_iter().chain(moves).flatten().chain(peers);
+        let all =
+            [phase, self.lease_end(), isolated, self.isolation.ends_at].into_iter().chain(moves).flatten();
+        let all = all.chain(peers).chain(self.promise_deadlines());
         // Deadlines that have already passed are handled on the next input or heartbeat.
         all.filter(|&t| t > self.last_step).fold(self.next_heartbeat, Time::min)
     }
@@ -379,29 +392,6 @@ impl Node {
             Phase::Joining { .. } => self.start_listening(now),
             Phase::Starting | Phase::Left => {}
         }
-    }
-
-    /// Rejoins if the lease has expired, because another host may already be taking over.
-    fn check_lease(&mut self, now: Time, gap: Duration) {
-        if !self.lease_expired(now) || self.is_rule_disabled(Broken::NoGuards) {
-            return;
-        }
-        let why = match self.lease.granted {
-            _ if gap >= self.timing.lease => Event::Stalled { gap_ms: gap.as_millis() as u64 },
-            // The kernel's lease expires slightly earlier than requested.
-            Some(until) if until > now + self.timing.heartbeat => Event::RenewalFailed,
-            _ => Event::LeaseExpired,
-        };
-        // An agent that was stalled itself cannot tell how late the acknowledgements were.
-        let was_awake =
-            !self.has_stalled(now) && self.last_stall.is_none_or(|at| now.since(at) > self.timing.lease);
-        if was_awake && self.unresponsive_peers(now) > 0 {
-            self.record_network_fault(now);
-        } else if !was_awake {
-            self.connectivity.damper.record_fault(now);
-        }
-        self.emit(why);
-        self.rejoin(now);
     }
 
     /// Ends this incarnation immediately and starts a new one. A host that was leaving stops instead.
@@ -430,6 +420,11 @@ impl Node {
         self.orphans.reset();
         self.lease = lease::Lease::default();
         self.isolation.isolated = self.cluster.hosts.len() > 1;
+        self.isolation.ends_at = None;
+        if !self.promise.is_made() {
+            // The listening period replaces the notice.
+            self.promise = Promise::None;
+        }
         self.outbox.clear();
         self.next_heartbeat = self.next_heartbeat.max(now + self.timing.heartbeat);
         self.save_checkpoint();
@@ -460,12 +455,15 @@ impl Node {
             self.update_delivery_failure(now);
         }
         self.try_apply_staged(now);
-        if self.restart_if_isolated(now) {
+        if self.update_isolation(now) {
             return;
         }
+        self.update_promise(now);
+        self.update_holds();
         match self.phase {
             Phase::Starting => return self.retry(now),
             Phase::Left => return,
+            Phase::Joining { .. } if self.promise.is_made() => self.start_listening(now),
             Phase::Joining { since } => self.try_to_serve(now, since),
             // A leaving host that has handed over its slices is only waiting for its connections to close.
             Phase::Leaving(_) if self.claims_nothing() => self.yield_to_other_version(),
@@ -475,7 +473,6 @@ impl Node {
                 }
             }
         }
-        self.update_holds();
         self.update_view();
         if beat {
             self.outbox.queue_heartbeat(self.last_stall.is_some_and(|at| now.since(at) < self.timing.lease));

@@ -81,6 +81,10 @@ rules! {
     "aside" => NoHoldDown,
     /// A host sends reports right after a pause, before it has heard from its peers again.
     "catching-up" => ReportsAfterPause,
+    /// A host never promises not to take over, like one with protocol version 10.
+    "promise" => NoPromise,
+    /// A host may declare a peer down as soon as it has withdrawn its promise.
+    "promise-notice" => NoNotice,
     /// A silent host's connections are reset as soon as its slices are taken over.
     "reset-wait" => ResetsAtOnce,
     /// A host keeps its slices even if it receives no client traffic.

@@ -120,7 +120,7 @@ impl Node {
             mac: self.mac,
             state: self.state(),
             weight: self.weight,
-            isolated: self.isolation.isolated,
+            isolated: self.isolation.isolated || self.promise.is_made(),
             candidate: self.joining.candidate_since.is_some() || self.may_take_over_alone(),
             view: self.vote(),
             drained: self.drained.clone(),

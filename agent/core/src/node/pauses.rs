@@ -42,6 +42,7 @@ impl Node {
         for time in peers.chain(unlisted).chain(other_versions).chain(own) {
             *time = (*time + slept).min(now);
         }
+        self.promise.extend_notice(slept);
         let listens = self.is_rule_disabled(Broken::StallCountsAsListening);
         if let Phase::Joining { since } = &mut self.phase
             && !listens
@@ -56,24 +57,41 @@ impl Node {
         }
     }
 
-    /// Delays the next heartbeat after a stall, so that it acknowledges recent reports.
+    /// Returns whether this agent has resumed from a pause so recently that its peers have had no time to acknowledge it.
+    pub fn has_just_resumed(&self, now: Time) -> bool {
+        self.last_pause.is_some_and(|(at, _)| now.since(at) < self.timing.heartbeat)
+    }
+
+    /// Returns whether a gap between two steps is long enough to endanger a lease.
+    pub(super) fn is_pause(&self, gap: Duration) -> bool {
+        gap >= self.timing.lease / 4 && gap > self.timing.heartbeat * 3 / 2
+    }
+
+    /// Keeps the outdated acknowledgements of a host that has been stalled from ending its peers' leases.
     ///
-    /// After a short stall it is enough to read the queued ones. After a long one the peers no longer wait for this host, and an
-    /// outdated acknowledgement would end their leases. Their latest reports may have been dropped, so this host sends nothing until
-    /// every peer has had time to send a new one.
+    /// Normally it [promises](super::promise) not to take over, and can then report at once. Otherwise it delays its next heartbeat.
+    /// After a short stall it is enough to read the queued reports. After a long one, the latest may have been dropped, so it sends
+    /// nothing until every peer has had time to send a new one.
     fn catch_up(&mut self, gap: Duration) {
-        let (heartbeat, is_long) = (self.timing.heartbeat, gap >= self.timing.silence_timeout());
-        if is_long {
+        let (now, heartbeat) = (self.last_step, self.timing.heartbeat);
+        let is_enabled = !self.is_rule_disabled(Broken::ReportsAfterPause);
+        if gap >= self.timing.silence_timeout() {
             self.emit(Event::Paused { gap_ms: gap.as_millis() as u64 });
-            self.is_catching_up = self.membership.peers.values().any(|peer| peer.alive || peer.lost)
-                && !self.is_rule_disabled(Broken::ReportsAfterPause);
+            self.is_catching_up =
+                is_enabled && self.membership.peers.values().any(|peer| peer.alive || peer.lost);
         }
         if self.is_catching_up {
             self.actions.retain(|action| !action.is_outdated_by_stall());
         }
+        if self.is_pause(gap) {
+            self.last_pause = Some((now, gap));
+            if is_enabled && self.try_to_promise(now) {
+                self.is_catching_up = false;
+                return;
+            }
+        }
         let delay = if self.is_catching_up { heartbeat } else { heartbeat / 10 };
-        self.next_heartbeat =
-            self.next_heartbeat.max(self.last_step + delay + heartbeat / EARLY_HEARTBEAT_DIVISOR);
+        self.next_heartbeat = self.next_heartbeat.max(now + delay + heartbeat / EARLY_HEARTBEAT_DIVISOR);
     }
 
     /// Returns the slices in which a host that may only be paused can have connections. Unknown connections in them are dropped

@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::membership::Peer;
-use super::{HoldReason, Node, Phase};
+use super::{HoldReason, Node, Phase, Promise};
 use crate::ownership::Table;
 use crate::report::{Claims, HostState, Report, Stamp};
 use crate::service::{Ineligible, Service};
@@ -147,11 +147,12 @@ impl Node {
         self.membership.peers.get(host).map(|p| p.report.mac).filter(|mac| *mac != [0; 6])
     }
 
-    /// Returns whether no slice is in transit between this host and another.
+    /// Returns whether no slice is in transit between this host and another, and no peer relies on its promise.
     pub fn is_settled(&self) -> bool {
         let still =
             |h: &ServiceSlices| h.all_relaying().is_empty() && h.incoming.is_empty() && h.taking.is_empty();
         self.phase == Phase::Serving
+            && self.promise == Promise::None
             && self.handover.pending.is_none()
             && self.agreement.agreed
             && self.handover.held.values().all(still)

@@ -155,9 +155,9 @@ impl Node {
 
     /// Compares this host's grade with those of its peers, and updates the damper.
     pub(super) fn update_connectivity(&mut self, now: Time, is_heartbeat: bool) {
-        let is_outranked = self.better_peers(now).next().is_some();
+        let has_better_peer = self.better_peers(now).next().is_some();
         let since = self.connectivity.outranked_since.unwrap_or(now);
-        self.connectivity.outranked_since = is_outranked.then_some(since);
+        self.connectivity.outranked_since = has_better_peer.then_some(since);
         if !is_heartbeat {
             return;
         }
@@ -195,11 +195,20 @@ impl Node {
     pub(super) fn must_leave_view(&self, now: Time) -> bool {
         let cannot_wait = || self.unresponsive_peers(now) > 0;
         let cannot_hand_over = || self.is_long_outranked(now) && !self.must_hand_over(now);
-        let yields = self.connectivity.failure.is_some()
-            && self.better_peers(now).next().is_some()
+        let yields = self.is_outranked(now)
             && (self.is_isolated()
                 || !self.connectivity.is_improving && (cannot_wait() || cannot_hand_over()));
         yields || self.is_cut_off(now)
+    }
+
+    /// Returns whether all of this host's probes fail, while those of a peer that could take over are answered.
+    pub(super) fn is_outranked(&self, now: Time) -> bool {
+        self.connectivity.failure.is_some() && self.better_peers(now).next().is_some()
+    }
+
+    /// Returns whether this host has had a network fault, and its acknowledgements have not been steady since.
+    pub(super) fn is_settling(&self, now: Time) -> bool {
+        self.connectivity.must_settle && !self.is_steady(now)
     }
 
     /// Returns whether this host must not start listening yet.
@@ -209,10 +218,7 @@ impl Node {
                 && p.report.state.is_serving()
                 && !self.grade_of(&p.report.host).is_worse_than(&self.connectivity.grade)
         };
-        self.must_leave_view(now)
-            || self.connectivity.must_settle
-                && !self.is_steady(now)
-                && self.configured_peers().any(serves_instead)
+        self.must_leave_view(now) || self.is_settling(now) && self.configured_peers().any(serves_instead)
     }
 
     /// Returns whether a majority, or every peer that may be running, has acknowledged a report that is at most `limit` old.

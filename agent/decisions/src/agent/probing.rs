@@ -50,7 +50,8 @@ impl Agent {
 
     fn peers(&self, now: Time) -> Peers {
         Peers {
-            unresponsive: self.unresponsive_peers(now),
+            // A burst of probes after every pause could exhaust the router's rate limit.
+            unresponsive: if self.has_just_resumed(now) { 0 } else { self.unresponsive_peers(now) },
             miss_frames: self.exchange.peers_miss_frames(),
             miss_probes: self.peer_misses_our_probes(),
             are_steady: self.reaches_all_peers(now),

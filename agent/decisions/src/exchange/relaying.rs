@@ -28,7 +28,8 @@ impl Exchange {
         let misses_ours =
             self.peers.get(to).is_some_and(|peer| peer.missing_from(self.tag) == Some(Missing::Body));
         // The first host to request the body gets it immediately. The others get it with the next heartbeat.
-        if misses_ours && std::mem::take(&mut self.body_sent) {
+        // A heartbeat from before a stall is not repeated, because its outdated acknowledgements would end the peer's lease.
+        if misses_ours && std::mem::take(&mut self.body_sent) && self.is_recent(now, Some(self.last_sent)) {
             let room = self.max_message_size(now);
             let messages =
                 self.heartbeat.as_ref().map(|own| own.messages(&self.me, self.body.as_deref(), room));

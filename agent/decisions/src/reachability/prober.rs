@@ -27,7 +27,8 @@ struct Outstanding {
 
 #[derive(Debug)]
 pub(super) struct Prober {
-    /// The timeout while the peers are unresponsive. Three of them must leave time to yield before the peers' leases expire.
+    /// The timeout while the peers are unresponsive. Three of them must leave time to promise not to take over before the
+    /// peers' leases expire.
     urgent_timeout: Duration,
     /// The routers, or else at most one client. Only the probes to the first one count in `history`. The others are probed in turn, for
     /// the status, and replace it if it stops replying.
@@ -191,7 +192,7 @@ impl Prober {
 
     fn record(&mut self, index: usize, is_answered: bool) {
         self.targets[index].record(is_answered);
-        let was_silent = self.history.is_silent();
+        let (was_silent, was_failing) = (self.history.is_silent(), self.history.is_failing);
         if index == 0 {
             self.history.record(is_answered);
             self.is_outdated &= !is_answered;
@@ -202,6 +203,7 @@ impl Prober {
                 // Scattered replies are not followed up, which would exhaust a router's rate limit.
                 (true, true) if was_silent => ROUTER_PROBES as u32 - 1,
                 (true, false) => 0,
+                (false, true) if was_failing => 0,
                 (_, true) => self.hurried,
             };
         }

@@ -20,7 +20,13 @@ impl History {
     pub fn record(&mut self, is_answered: bool) {
         self.losses = self.losses << 1 | u32::from(!is_answered);
         let lost = self.lost_of_last(WINDOW);
-        self.is_failing = if self.is_failing { lost > 0 } else { lost >= WINDOW - 1 };
+        self.is_failing =
+            if self.is_failing { lost > 0 && !self.was_interruption() } else { lost >= WINDOW - 1 };
+    }
+
+    /// Returns whether two replies have followed a single burst of lost probes. Asking for more could exhaust the router's rate limit.
+    fn was_interruption(&self) -> bool {
+        matches!(self.losses & 0x3ff, 0b01_1100 | 0b11_1100)
     }
 
     pub fn lost_of_last(&self, probes: u32) -> u32 {

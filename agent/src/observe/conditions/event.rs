@@ -47,10 +47,19 @@ pub fn describe(event: &Event) -> (Level, String) {
             ),
         ),
         Event::Stalled { gap_ms } => {
-            rejoins(&format!("the agent was stalled for {gap_ms} ms, which is longer than its lease"))
+            rejoins(&format!("the lease expired because the agent was stalled for {gap_ms} ms"))
         }
+        Event::PeerStalled { host } => rejoins(&format!(
+            "the lease expired because host {host} stalled or lost packets, and might have been about to take over"
+        )),
+        Event::PacketLoss => (
+            Warn,
+            "this host's link is losing packets: the router answers the other hosts' probes, but few or none of this host's; \
+             releasing its slices until that is resolved"
+                .into(),
+        ),
         Event::LeaseExpired => {
-            rejoins("the lease expired because the other hosts did not acknowledge this host's heartbeats")
+            rejoins("the lease expired because the other hosts did not acknowledge this host's heartbeats (check for packet loss)")
         }
         Event::RenewalFailed => rejoins(
             "the lease expired because the kernel did not apply its renewal in time (check for CPU starvation or slow \

@@ -395,7 +395,7 @@ impl PlanGenerator {
         let (host, ms) = (self.host(), self.random_duration_ms() * 2);
         let fault = match self.rng.below(4) {
             0 => Fault::NoDelivery { host, ms, peer_frames_too: false },
-            1 => Fault::NoIpv6Delivery { host, ms },
+            1 if self.config.is_dual_stack => Fault::NoIpv6Delivery { host, ms },
             // Without a router, a host cannot detect that its replies are being lost.
             2 if self.config.router.is_dependable() => Fault::RepliesLost { host, ms: ms * 2 },
             _ => Fault::ProbesLost { host, ms },

@@ -58,6 +58,8 @@ pub enum Fault {
     NoDelivery { host: usize, ms: u64, peer_frames_too: bool },
     /// IPv6 client frames do not reach a host.
     NoIpv6Delivery { host: usize, ms: u64 },
+    /// A host loses its IPv4 default route, and its agent notices.
+    NoReturnPath { host: usize, ms: u64 },
     /// A host's delivery probes do not reach any other host, but all its other traffic does. This must not disrupt the
     /// host.
     ProbesLost { host: usize, ms: u64 },
@@ -142,6 +144,7 @@ impl Fault {
             | Fault::CannotSend { host, .. }
             | Fault::NoDelivery { host, .. }
             | Fault::NoIpv6Delivery { host, .. }
+            | Fault::NoReturnPath { host, .. }
             | Fault::ProbesLost { host, .. }
             | Fault::RepliesLost { host, .. }
             | Fault::Edit { host, .. }
@@ -201,6 +204,7 @@ impl Fault {
             | Fault::CannotSend { ms, .. }
             | Fault::NoDelivery { ms, .. }
             | Fault::NoIpv6Delivery { ms, .. }
+            | Fault::NoReturnPath { ms, .. }
             | Fault::ProbesLost { ms, .. }
             | Fault::RepliesLost { ms, .. }
             | Fault::ForeignOwner { ms }

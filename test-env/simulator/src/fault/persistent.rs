@@ -74,7 +74,7 @@ fn impairment(rng: &mut SimRng, config: &Config, host: usize) -> Fault {
         11 => Fault::Cut { from: 1 << host, to: 1 << other, ms },
         12 => Fault::Cut { from: group, to: all & !group, ms },
         13 => Fault::NoDelivery { host, ms, peer_frames_too: rng.chance(500) },
-        14 if is_upgraded => Fault::NoIpv6Delivery { host, ms },
+        14 if is_upgraded && config.is_dual_stack => Fault::NoIpv6Delivery { host, ms },
         15 => Fault::Unhealthy { host, service: rng.below(config.services.len() as u64) as usize, ms },
         // Without a dependable router, a host cannot detect that its replies are being lost.
         16 if is_upgraded && config.router.is_dependable() => Fault::RepliesLost { host, ms },

@@ -17,6 +17,7 @@ impl World {
             return;
         }
         let lost = if self.keeps_paused_connections { self.reset_connections(host) } else { h.kernel.alive };
+        self.counts.connection_losses += u64::from(!lost.is_empty());
         if self.keeps_paused_connections && !lost.is_empty() {
             self.observer.on_connections_reset(host, &lost, self.now);
         }
@@ -56,6 +57,7 @@ impl World {
             let reached = kernel.holds.accepted.or(&kernel.holds.connections).or(&kernel.holds.incoming);
             let cut = kernel.alive.minus(&reached);
             if !cut.is_empty() {
+                self.counts.connection_losses += 1;
                 self.observer.on_connections_cut(host, &cut, self.now);
             }
             kernel.alive = kernel.alive.and(&reached);

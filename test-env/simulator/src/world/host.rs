@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use onemac_config::ClusterConfig;
 use onemac_core::connection_lists::ConnectionLists;
-use onemac_core::node::{Checkpoint, Input, Node, StartParams};
-use onemac_core::report::{HostState, Report, Stamp};
+use onemac_core::node::{Checkpoint, Input, Mutation, Node, StartParams};
+use onemac_core::report::{HostState, PROTOCOL_VERSION, Report, Stamp};
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::configs::{Configs, HashedConfig, History, SavedState};
@@ -88,6 +88,8 @@ pub struct Host {
     pub no_ipv6_delivery: u32,
     /// Number of active faults that prevent the host's delivery probes from reaching any other host.
     pub probes_lost: u32,
+    /// Number of active faults that have removed the host's route to its clients.
+    pub no_return_path: u32,
     /// Time since which the host's replies to clients have been lost.
     pub replies_lost_since: Option<SimTime>,
     /// The machine that already responds for the VIP, as far as the agent knows.
@@ -185,6 +187,7 @@ impl Host {
     pub fn has_broken_client_path(&self) -> bool {
         !self.receives_client_traffic()
             || self.no_ipv6_delivery > 0
+            || self.no_return_path > 0
             || self.cannot_send > 0
             || self.uplink_loss > 0
             || self.uplink_blocks
@@ -258,7 +261,8 @@ impl World {
             ..configs.start_params()
         };
         let mut node = Node::start(start, now);
-        if let Some(rule) = c.mutation {
+        let earlier_behaviour = (c.protocol(host) < PROTOCOL_VERSION).then_some(Mutation::NoPromise);
+        if let Some(rule) = c.mutation.or(earlier_behaviour) {
             node.disable_rule(rule);
         }
         let run = ((host as u64) << 32 | h.agent).to_le_bytes();
@@ -279,7 +283,8 @@ impl World {
         agent.exchange.set_version(h.version);
         agent.restore(now, Some(h.kernel.lease_until), decided);
         agent.emulate_protocol(c.protocol(host));
-        (h.probes, h.vip_holder) = (Some(DeliveryProbes::new(now, &agent)), VipHolder::default());
+        (h.probes, h.vip_holder) =
+            (Some(DeliveryProbes::new(now, &agent, c.is_dual_stack)), VipHolder::default());
         h.node = Some(agent);
         h.other_config = kind == Incarnation::OtherConfig;
         h.wake = None;

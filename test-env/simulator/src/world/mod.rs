@@ -18,7 +18,7 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BinaryHeap};
 use std::rc::Rc;
 
-use onemac_core::node::{Action, Input};
+use onemac_core::node::{Action, Event as Decision, Input};
 use onemac_core::slice_states::ServiceSlices;
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
@@ -123,6 +123,12 @@ pub struct Counts {
     pub router_probes: u64,
     /// Number of kernel changes.
     pub commits: u64,
+    /// Number of leases that expired while their agents were running or paused.
+    pub lost_leases: u64,
+    /// Number of times that a host acquired or released slices.
+    pub moves: u64,
+    /// Number of times that a host lost connections.
+    pub connection_losses: u64,
     /// Number of requests for connection lists.
     pub list_requests: u64,
     /// Number of connection lists that arrived in time.
@@ -452,6 +458,8 @@ impl World {
                 self.request_list(host, &of, ConnectionRequest { round, slices })
             }
             Action::EmitEvent(event) => {
+                self.counts.lost_leases += u64::from(event.is_lost_lease());
+                self.counts.moves += u64::from(matches!(event, Decision::SlicesMoved { .. }));
                 self.record_host_failures(host, &event);
                 self.observer.on_decision(host, &event, self.now);
                 self.log(|| format!("{} {event:?}", name(host)));

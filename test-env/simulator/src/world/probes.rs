@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use onemac_core::delivery::PerVersion;
+use onemac_core::node::Input;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::delivery::{
@@ -14,12 +15,15 @@ use onemac_decisions::delivery::{
 use super::{Event, World};
 use crate::clock::{MS, SimTime, nanos};
 use crate::config::on_slowest_clock;
+use crate::network::Impairment;
 
 /// Interval at which an agent's event loop wakes up and checks whether its monitor is due.
 const WAKE_INTERVAL: SimTime = 100 * MS;
+/// Interval between the frames of the spanning tree protocol.
+const HELLO_TIME: SimTime = 2000 * MS;
 /// Number of probes that an agent's sockets can hold.
 const SOCKET_CAPACITY: usize = 128;
-/// The simulated config has only an IPv4 VIP. This one is added for the probes, so that IPv6 can fail on its own.
+/// The simulated config has only an IPv4 VIP. In dual-stack runs, this one is added for the probes, so that IPv6 can fail on its own.
 const IPV6_VIP: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x53));
 
 /// An agent's delivery monitor and the I/O around it.
@@ -32,15 +36,15 @@ pub(super) struct DeliveryProbes {
 }
 
 impl DeliveryProbes {
-    pub(super) fn new(now: Time, agent: &Agent) -> Self {
-        let monitor = DeliveryMonitor::new(now, probe_config(agent));
+    pub(super) fn new(now: Time, agent: &Agent, is_dual_stack: bool) -> Self {
+        let monitor = DeliveryMonitor::new(now, probe_config(agent, is_dual_stack));
         DeliveryProbes { monitor, socket: Vec::new(), counters: None, is_tap_open: false }
     }
 }
 
-fn probe_config(agent: &Agent) -> ProbeConfig {
+fn probe_config(agent: &Agent, is_dual_stack: bool) -> ProbeConfig {
     let mut config = ProbeConfig::new(agent.configs.active(), 1);
-    config.vips.push(IPV6_VIP);
+    config.vips.extend(is_dual_stack.then_some(IPV6_VIP));
     config
 }
 
@@ -58,7 +62,17 @@ impl World {
             self.update_targets(host);
             if self.hosts[host].is_running(self.now) {
                 self.tick_delivery_monitor(host);
+                self.send_switch_frame(host);
             }
+        }
+    }
+
+    /// In every third run, the switch sends spanning tree frames.
+    fn send_switch_frame(&mut self, host: usize) {
+        let h = &self.hosts[host];
+        let is_due = self.config.seed % 3 == 2 && self.now % HELLO_TIME < WAKE_INTERVAL;
+        if is_due && h.cannot_receive == 0 && !h.unplugged && h.port.0 == Impairment::default() {
+            self.feed(host, Input::SwitchFrame);
         }
     }
 
@@ -71,7 +85,7 @@ impl World {
         if now < monitor.next_deadline() {
             return;
         }
-        monitor.reconfigure(now, probe_config(agent));
+        monitor.reconfigure(now, probe_config(agent, self.config.is_dual_stack));
         monitor.begin_tick(now, agent, true);
         socket.drain(..).for_each(|probe| monitor.record(now, agent, &probe));
         let round = monitor.poll_round(now, agent);
@@ -82,7 +96,7 @@ impl World {
         let evidence = Evidence {
             counters: std::mem::replace(counters, reading).filter(|_| wanted.counters),
             client_frames: is_tap_open.then(|| if was_tap_open { clients } else { PerVersion::default() }),
-            cannot_serve: PerVersion::default(),
+            cannot_serve: PerVersion { v4: h.no_return_path > 0, v6: false },
         };
         let input = monitor.assess(now, agent, &evidence);
         round.into_iter().flat_map(|round| round.probes).for_each(|probe| self.flood(host, &Rc::new(probe)));

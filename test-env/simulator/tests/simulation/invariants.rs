@@ -54,6 +54,12 @@ fn pauses_cost_no_connections() {
 }
 
 #[test]
+fn cluster_is_safe_and_recovers_behind_a_rate_limited_router() {
+    let summary = run_all(&Series { runs: Runs::RateLimited, ..series(100) }, |_| {});
+    assert_eq!((summary.violations, summary.runs), (vec![], 100));
+}
+
+#[test]
 fn majority_policy_never_allows_split_brain() {
     let all = Series { partition: Some(Partition::Majority), ..series(300) };
     let summary = run_all(&all, |_| {});

@@ -1,6 +1,7 @@
 //! Scenario tests and randomised runs for the simulator.
 
 mod delivery_failure;
+mod disturbances;
 mod fault_isolation;
 mod hosts;
 mod invariants;

@@ -5,7 +5,7 @@ use onemac_core::node::{Mutation, Partition, RULES};
 use onemac_sim::config::{Config, RunKind};
 use onemac_sim::fault::{Fault, Incarnation, PlannedFault, plan};
 use onemac_sim::run::run;
-use onemac_sim::scenarios::{at, config, two_sides, violations};
+use onemac_sim::scenarios::{at, config, cut, two_sides, violations};
 use onemac_sim::shorten::shorten;
 use onemac_sim::summary::{Runs, Series, run_all};
 
@@ -39,6 +39,18 @@ fn scenario(rule: &str) -> Option<(Vec<PlannedFault>, Config)> {
         }
         "deaf-unawaited" => {
             Some((vec![at(4000, Fault::CannotReceive { host: 1, ms: 4000 })], config(4, Partition::Serve)))
+        }
+        "promise" => {
+            let freeze = |ms| Fault::Freeze { host: 1, ms, stops_clock: false, queue: 0 };
+            let config = Config { kind: RunKind::Pauses(1), ..config(2, Partition::Serve) };
+            Some((vec![at(4000, freeze(340)), at(4390, freeze(600))], config))
+        }
+        // ns0 crashes with a lease that relies on the promise, and ns1 has heard nothing from it since before its pause.
+        "promise-notice" => {
+            let pause = Fault::Freeze { host: 1, ms: 200, stops_clock: false, queue: 0 };
+            let plan =
+                vec![at(4000, cut(&[0], &[1], 3000)), at(4100, pause), at(4530, Fault::Kill { host: 0 })];
+            Some((plan, config(2, Partition::Serve)))
         }
         "blindness" => {
             let fault = Fault::NoDelivery { host: 1, ms: 3_600_000, peer_frames_too: false };

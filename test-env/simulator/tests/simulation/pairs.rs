@@ -184,6 +184,15 @@ fn host_that_loses_only_ipv6_hands_over() {
 }
 
 #[test]
+fn host_that_loses_its_default_route_hands_over() {
+    for config in pairs(&ROUTERS) {
+        let mut world = converged_cluster(&Config { is_dual_stack: config.seed % 2 == 0, ..config });
+        world.inject_fault(Fault::NoReturnPath { host: 0, ms: FOREVER });
+        assert_owned_within(&mut world, 3000, [0, 16]);
+    }
+}
+
+#[test]
 fn survivor_serves_when_peer_and_only_neighbour_fail_together() {
     for config in pairs(&[Router::None]) {
         let mut world = converged_cluster(&config);

@@ -262,7 +262,7 @@ fn isolated_host_with_two_live_peers_ends_incarnation() {
         node.isolation.last_frame = NOW - ms(*ears);
         peer(&mut node, "a").back = NOW - ms(*back);
         change(&mut node);
-        assert_eq!((node.restart_if_isolated(NOW), node.incarnation() > 7), (*ends, *ends));
+        assert_eq!((node.update_isolation(NOW), node.incarnation() > 7), (*ends, *ends));
         // A joining host also reports that it is isolated.
         let joins = matches!(node.phase, Phase::Joining { .. });
         let says_so = |a: &Action| matches!(a, Action::Publish { report, .. } if report.isolated);

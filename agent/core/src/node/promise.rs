@@ -1,0 +1,125 @@
+//! The promise not to take over, which lets a host sit out a short disturbance without stopping itself or its peers.
+//!
+//! A host that has been paused, or cannot receive, sends outdated acknowledgements. To its peers that looks as if it were about to
+//! declare them down, so they would let their leases expire. While it is in doubt, it therefore sets
+//! [`Report::isolated`](crate::report::Report::isolated), and they leave it out of their leases. It keeps its own slices.
+//!
+//! In return it declares no peer down until that peer has acknowledged a report without the promise, or has had as much notice as a
+//! joining host gives. `test-env/model/promise.pml` checks that this is safe, whatever causes a promise.
+
+use core::time::Duration;
+
+use serde::Serialize;
+
+use super::membership::Peer;
+use super::{Broken, LARGE_CLUSTER, Node, Partition};
+use crate::time::Time;
+
+/// The state of this host's promise.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub(super) enum Promise {
+    /// No peer relies on a promise.
+    #[default]
+    None,
+    /// Our reports carry the promise. The latest reason for it was seen at `doubted_at`.
+    Made { doubted_at: Time },
+    /// Our reports no longer carry it, but a peer may not know that yet.
+    Withdrawn { withdrawn_at: Time, notice_ends: Time },
+}
+
+impl Promise {
+    pub(super) fn is_made(self) -> bool {
+        matches!(self, Promise::Made { .. })
+    }
+
+    /// Returns whether a peer's lease may rely on the promise, so that the peer must not be declared down.
+    pub(super) fn protects(self, peer: &Peer, now: Time) -> bool {
+        match self {
+            Promise::None => false,
+            Promise::Made { .. } => true,
+            Promise::Withdrawn { withdrawn_at, notice_ends } => {
+                now < notice_ends && peer.basis <= Some(withdrawn_at)
+            }
+        }
+    }
+
+    /// Extends the notice by time in which this agent was stalled and could not give it.
+    pub(super) fn extend_notice(&mut self, stalled: Duration) {
+        if let Promise::Withdrawn { notice_ends, .. } = self {
+            *notice_ends = *notice_ends + stalled;
+        }
+    }
+}
+
+impl Node {
+    /// Makes or renews the promise if that is allowed, and returns whether it is.
+    pub(super) fn try_to_promise(&mut self, now: Time) -> bool {
+        if !self.may_promise(now) {
+            return false;
+        }
+        if !self.promise.is_made() {
+            self.outbox.queue_broadcast();
+        }
+        self.promise = Promise::Made { doubted_at: now };
+        true
+    }
+
+    /// Withdraws the promise once the peers have acknowledged a report from after the latest doubt, or have had time to.
+    pub(super) fn update_promise(&mut self, now: Time) {
+        match self.promise {
+            Promise::None => {}
+            Promise::Made { doubted_at } => {
+                let age = now.since(doubted_at);
+                if self.is_acked_within(now, age) || age >= self.ack_timeout() || !self.may_promise(now) {
+                    self.withdraw_promise(now);
+                }
+            }
+            Promise::Withdrawn { .. } => {
+                if !self.membership.live_peers().any(|peer| self.promise.protects(peer, now)) {
+                    self.promise = Promise::None;
+                    self.save_checkpoint();
+                }
+            }
+        }
+    }
+
+    /// Returns the times at which the promise, or the wait that it allows, may end.
+    pub(super) fn promise_deadlines(&self) -> impl Iterator<Item = Time> {
+        let end = match self.promise {
+            Promise::None => None,
+            Promise::Made { doubted_at } => Some(doubted_at + self.ack_timeout()),
+            Promise::Withdrawn { notice_ends, .. } => Some(notice_ends),
+        };
+        let peers = self.membership.live_peers().take_while(|_| self.promise.is_made());
+        peers.filter_map(|peer| Some(peer.basis? + self.timing.lease + Duration::from_millis(1))).chain(end)
+    }
+
+    /// A promise goes to all hosts, so a serving host cannot make one after it has declared any of them down. It also makes none once
+    /// a peer is due to be declared down, because repeated promises would postpone that for ever.
+    ///
+    /// In a large cluster, stalls usually mean overload, and the additional reports would make that worse.
+    fn may_promise(&self, now: Time) -> bool {
+        if self.cluster.hosts.len() > LARGE_CLUSTER || self.is_rule_disabled(Broken::NoPromise) {
+            return false;
+        }
+        let mut heard = self.configured_peers().filter(|peer| now.since(peer.heard) < self.expiry());
+        if !self.serves() {
+            return heard.any(|peer| peer.report.state.is_serving());
+        }
+        let others = self.cluster.hosts.keys().filter(|host| **host != self.me).count();
+        others > 0 && heard.filter(|it| it.alive && it.report.config == self.cluster.config).count() == others
+    }
+
+    fn withdraw_promise(&mut self, now: Time) {
+        self.promise = Promise::None;
+        self.outbox.queue_broadcast();
+        if !self.serves() {
+            // The peers have not been waiting for this host, and its listening period is its notice.
+            self.restart_listening(now);
+        } else if self.partition == Partition::Serve && !self.is_rule_disabled(Broken::NoNotice) {
+            // With `Partition::Majority`, no lease depends on whether a peer may take over.
+            self.promise =
+                Promise::Withdrawn { withdrawn_at: now, notice_ends: now + self.listening_period() };
+        }
+    }
+}
