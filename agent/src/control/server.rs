@@ -169,7 +169,7 @@ async fn list_events(events: Events, Query(query): Query<EventsQuery>) -> Respon
 }
 
 /// Rejects commands whose client has already timed out. This happens after the agent has stalled, and the client may
-/// have taken other action in the forceime.
+/// have taken other action in the meantime.
 async fn reject_expired(request: Request, next: Next) -> Response {
     let gives_up =
         request.headers().get(DEADLINE_HEADER).and_then(|at| at.to_str().ok()?.parse().ok().map(Time));

@@ -167,6 +167,8 @@ mod tests {
 
     #[test]
     fn journal_receives_each_event_once_with_fields() {
+        // With only one subscriber, tracing disables a call site for all threads if another test reaches it first.
+        let _second = tracing::Dispatch::new(tracing_subscriber::registry());
         let path = tempfile::tempdir().unwrap();
         let path = path.path().join("file");
         let journal = UnixDatagram::bind(&path).unwrap();
