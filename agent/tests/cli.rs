@@ -332,7 +332,7 @@ fn help_manual_and_completions_cover_every_command() {
     let manual = run_ok(&["man"]);
     let offered = complete(&[""]);
     let listed =
-        help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+        help.lines().skip_while(|line| *line != "Everyday commands:").take_while(|line| *line != "Options:");
     let of = |line: &str| {
         line.strip_prefix("  ").filter(|rest| !rest.starts_with(' '))?.split(' ').next().map(String::from)
     };

@@ -13,6 +13,7 @@ use crate::control::messages;
 pub mod commands;
 pub mod complete;
 pub mod examples;
+mod groups;
 mod instance;
 mod plan;
 
@@ -38,7 +39,7 @@ pub struct Cli {
 
 /// Parses the command line, and exits the process if it is invalid.
 pub fn matches() -> clap::ArgMatches {
-    instance::matches(examples::command(), [DEFAULT_CONFIG, DEFAULT_RUN_DIR])
+    instance::matches(groups::with_grouped_help(examples::command()), [DEFAULT_CONFIG, DEFAULT_RUN_DIR])
 }
 
 /// Path of the config file used by the packaged systemd unit.

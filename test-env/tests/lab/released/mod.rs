@@ -88,7 +88,7 @@ fn flags(program: &Path, command: &[String], found: &mut Contract) -> Result<()>
         }
         let words = line.trim_start();
         let indent = line.len() - words.len();
-        if section == "Commands:" && indent == 2 && !words.starts_with("help ") {
+        if section.to_lowercase().ends_with("commands:") && indent == 2 && !words.starts_with("help ") {
             let below = words.split_whitespace().next().context("no name")?.to_owned();
             flags(program, &[command, &[below]].concat(), found)?;
         }
