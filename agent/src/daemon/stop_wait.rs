@@ -18,17 +18,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest time that the core waits for a successor, in multiples of the expiry time.
 const HANDOVER_EXPIRIES: u32 = 3;
 
-/// The connections of clients that have moved to other hosts.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OpenConnections {
-    pub summary: LiveConnections,
-}
-
-impl fmt::Display for OpenConnections {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let count = self.summary.count;
-        write!(f, "{}{}", pluralize(count, "open connection"), format_clients(&self.summary.clients(), count))
-    }
+fn describe(open: &LiveConnections) -> String {
+    pluralize(open.count, "open connection") + &format_clients(&open.clients(), open.count)
 }
 
 /// The reason why a leaving agent has not exited yet.
@@ -43,7 +34,7 @@ pub struct StopWait {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Reason {
     Handover,
-    Connections(OpenConnections),
+    Connections(LiveConnections),
     Relaying,
 }
 
@@ -61,7 +52,7 @@ impl StopWait {
     pub fn current(
         now: Time,
         agent: &Agent,
-        connections: OpenConnections,
+        connections: LiveConnections,
         is_relaying: bool,
         has_systemd: bool,
     ) -> Option<Self> {
@@ -72,7 +63,7 @@ impl StopWait {
         let moved_at = agent.moving_slices().values().flat_map(|slices| slices.values()).max();
         let drained_by = *moved_at.unwrap_or(&now) + config.timing.drain_timeout;
         let limit = agent.stop_deadline().map_or(drained_by, |deadline| deadline.min(drained_by)).since(now);
-        let (reason, limit) = match connections.summary.count {
+        let (reason, limit) = match connections.count {
             _ if is_relaying => (Reason::Relaying, limit),
             0 => (Reason::Handover, setup::timing(config).expiry() * HANDOVER_EXPIRIES),
             _ => (Reason::Connections(connections), limit),
@@ -91,7 +82,7 @@ impl fmt::Display for StopWait {
         write!(f, "waiting up to {} for ", format_age((self.limit.as_millis() as u64).div_ceil(1000)))?;
         match &self.reason {
             Reason::Handover => f.write_str("another host to take over this host's clients"),
-            Reason::Connections(open) => write!(f, "{open} to close"),
+            Reason::Connections(open) => write!(f, "{} to close", describe(open)),
             Reason::Relaying => f.write_str("the router to stop sending VIP traffic to this host"),
         }?;
         match self.remedy {
@@ -123,7 +114,10 @@ impl WaitLog {
     pub fn give_up(&mut self, now: Time) {
         if let Some((began, _, StopWait { reason: Reason::Connections(open), .. })) = self.last.take() {
             let waited = format_age(now.since(began).as_secs() + 1);
-            tracing::info!("gave up {open} after {waited}; `timing.stop_timeout` sets this limit");
+            tracing::info!(
+                "gave up {} after {waited}; `timing.stop_timeout` sets this limit",
+                describe(&open)
+            );
         }
     }
 
@@ -143,10 +137,9 @@ mod tests {
     use super::*;
 
     fn connections(count: u16) -> Reason {
-        let mut open = OpenConnections::default();
+        let mut open = LiveConnections::default();
         for port in 4000..4000 + count {
-            open.summary
-                .add(Some(Duration::from_secs((5000 - port).into())), ([198, 51, 100, 7], port).into());
+            open.add(Some(Duration::from_secs((5000 - port).into())), ([198, 51, 100, 7], port).into());
         }
         Reason::Connections(open)
     }

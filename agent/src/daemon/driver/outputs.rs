@@ -7,8 +7,9 @@ use onemac_decisions::agent::Output;
 
 use super::Driver;
 use super::activation::Ordered;
+use crate::daemon::conntrack_scan::LiveConnections;
 use crate::daemon::conntrack_scan::forget_connections;
-use crate::daemon::stop_wait::{OpenConnections, StopWait};
+use crate::daemon::stop_wait::StopWait;
 use crate::daemon::{run_files, slice_states};
 use crate::gossip::peer_message::PeerMessage;
 use crate::observe::conditions::ClientFault;
@@ -147,11 +148,11 @@ impl Driver {
     }
 
     /// Returns the connections of clients that have moved to other hosts, as of the last conntrack scan.
-    fn open_connections(&self) -> OpenConnections {
-        let (moving, mut open) = (self.agent.moving_slices(), OpenConnections::default());
+    fn open_connections(&self) -> LiveConnections {
+        let (moving, mut open) = (self.agent.moving_slices(), LiveConnections::default());
         for ((service, slice), connections) in self.connections.scanner.live.iter().flatten() {
             if moving.get(service).is_some_and(|slices| slices.contains_key(slice)) {
-                open.summary.merge(connections);
+                open.merge(connections);
             }
         }
         open
