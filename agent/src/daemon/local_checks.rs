@@ -1,6 +1,6 @@
 //! Detects local faults that silently block clients: a VIP configured on another interface of this host, or a local
 //! firewall that drops all of a service's requests or replies. The checks run once a minute and whenever another
-//! process changes its firewall rules.
+//! process changes its firewall rules, and every few seconds during a conflict, so that its warning ends promptly.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl LocalChecks {
         let missing =
             ensure_local_address(address).is_err().then_some(ClientFault::GossipAddressMissing { address });
         context.warnings.set(&GOSSIP_ADDRESS_MISSING, missing);
-        if kernel.netfilter.take_external_change() {
+        if kernel.netfilter.take_external_change() || context.warnings.get(&VIP_CONFLICT).is_some() {
             self.due = self.due.min(self.last + PAUSE);
         }
         if now < self.due || self.running.swap(true, Ordering::AcqRel) {

@@ -147,6 +147,14 @@ impl Transports {
         self.warnings.set(&BACKUP_HEARTBEAT_FAILED, fault);
     }
 
+    /// Keeps a host that is being added from being reported as a foreign one. Its address is unknown until the new
+    /// configuration is active, and other warnings describe that.
+    pub fn excuse_new_hosts(&self, agent: &Agent) {
+        if self.socket.last_unknown_sender().is_some() && expects_unknown_senders(agent) {
+            self.socket.forget_unknown_sender();
+        }
+    }
+
     /// Updates the counts of rejected datagrams. Should be called about once per second.
     pub fn update_rejection_counts(&mut self, now: Time, frames: &mut Frames) {
         if frames.take_secret_reuse_detected() {
@@ -158,13 +166,19 @@ impl Transports {
     }
 }
 
+/// Returns whether a host of this cluster may be running although the active configuration does not list it.
+pub fn expects_unknown_senders(agent: &Agent) -> bool {
+    agent.unlisted_hosts().next().is_some() || agent.staged().is_some()
+}
+
 /// How long a report body must remain unchanged before it is published to chitchat.
 const PUBLISH_DELAY: Duration = Duration::from_secs(10);
 
-/// Quiet period after which rejected datagrams are no longer reported.
-const REJECTION_WARNING_DURATION: Duration = Duration::from_secs(60);
+/// Quiet period after which rejected datagrams are no longer reported. A running agent sends in every round of chitchat,
+/// and this is three rounds.
+const REJECTION_WARNING_DURATION: Duration = Duration::from_secs(15);
 
-/// Counts of rejected datagrams by kind: the running totals, and the totals as of the last quiet minute.
+/// Counts of rejected datagrams by kind: the running totals, and the totals as of the last quiet period.
 #[derive(Debug, Default)]
 pub struct RejectionCounts {
     all: [u64; 4],
@@ -193,13 +207,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rejected_datagrams_are_reported_for_one_minute() {
+    fn rejected_datagrams_are_reported_until_they_stop() {
         let mut refusals = RejectionCounts::default();
         let mut at = |s: u64, unknown| {
             refusals.count(Time::from_millis(s * 1000), [0, 0, unknown, 0]);
             refusals.recent()[2]
         };
-        assert_eq!([at(1, 0), at(2, 4), at(61, 4), at(62, 4)], [0, 4, 4, 0]);
-        assert_eq!([at(90, 5), at(149, 6), at(208, 6), at(209, 6)], [1, 2, 2, 0]);
+        assert_eq!([at(1, 0), at(2, 4), at(16, 4), at(17, 4)], [0, 4, 4, 0]);
+        assert_eq!([at(90, 5), at(104, 6), at(118, 6), at(119, 6)], [1, 2, 2, 0]);
     }
 }

@@ -175,8 +175,14 @@ impl GossipSocket {
         *self.last_unknown_sender.lock()
     }
 
+    /// Forgets the most recent unknown sender, because its datagrams have been explained.
+    pub fn forget_unknown_sender(&self) {
+        *self.last_unknown_sender.lock() = None;
+    }
+
     /// Replaces the set of peers.
     pub fn set_peers(&self, peers: HashMap<SocketAddr, String>) {
+        self.last_unknown_sender.lock().take_if(|sender| peers.contains_key(sender));
         *self.peers.write() = peers;
     }
 

@@ -6,6 +6,7 @@
 
 mod inheritance;
 mod lease;
+mod misdirected;
 mod thread_state;
 mod watch;
 

@@ -18,7 +18,7 @@ use crate::model::*;
 /// Set of the MAC addresses of machines that have sent such packets.
 pub(crate) const MISDIRECTED: &str = "misdirected";
 /// How long a sender stays in the set.
-const KEPT: Duration = Duration::from_secs(10);
+pub(crate) const MISDIRECTED_RETENTION: Duration = Duration::from_secs(10);
 const MACHINES_MAX: u32 = 64;
 /// Set of the MAC addresses of the hosts that relay such packets.
 pub(crate) const RELAYING_HOSTS: &str = "relaying_hosts";
@@ -34,7 +34,7 @@ impl Plan<'_> {
             name: MISDIRECTED.into(),
             key: KeyType::Mac,
             size: Some(MACHINES_MAX),
-            timeout: Timeout::All(KEPT),
+            timeout: Timeout::All(MISDIRECTED_RETENTION),
             data: None,
             filled: ElementSource::ByPackets,
             comment: "machines that send VIP traffic to this host's own MAC address".into(),

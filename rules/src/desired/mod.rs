@@ -63,7 +63,7 @@ pub use self::forward::{FORWARD_SLOTS, Forward, Forwarding, RealServer, ServerLo
 pub use self::gateway::{Gateway, gateway_mac};
 pub use self::lease::{Lease, Token};
 pub use self::local_clients::{CHECKS_GROUP, LOCAL_PRIORITY};
-pub(crate) use self::misdirected::{MISDIRECTED, RELAYING_HOSTS};
+pub(crate) use self::misdirected::{MISDIRECTED, MISDIRECTED_RETENTION, RELAYING_HOSTS};
 pub use self::multicast::{joined_group, macvlan_mac};
 pub use self::other_interfaces::MAX_INTERNAL_INTERFACES;
 pub use self::peer_directors::director_source_mac;

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use crate::{
-    desired::{DesiredState, MISDIRECTED, PROBE_RETENTION, PROBE_SETS, TRANSIT},
+    desired::{DesiredState, MISDIRECTED, MISDIRECTED_RETENTION, PROBE_RETENTION, PROBE_SETS, TRANSIT},
     model::{Family, MacAddr},
     netlink::{Error, Netfilter, read},
 };
@@ -30,12 +30,16 @@ impl Netfilter {
         Ok(probed)
     }
 
-    /// Reads the MAC addresses of machines that recently sent VIP traffic to this host's own MAC address.
-    pub fn misdirected_senders(&mut self) -> Result<Vec<MacAddr>, Error> {
+    /// Reads the MAC addresses of machines that recently sent VIP traffic to this host's own MAC address, each with
+    /// the time since its last packet.
+    pub fn misdirected_senders(&mut self) -> Result<Vec<(MacAddr, Duration)>, Error> {
         let home = self.table_id(Family::Netdev);
         let elements = read::elements(&mut self.socket, home, MISDIRECTED)?;
-        let mac = |key: &Vec<u8>| Some(MacAddr(*key.first_chunk()?));
-        Ok(elements.keys().filter_map(mac).collect())
+        let age = |left_ms| MISDIRECTED_RETENTION.saturating_sub(Duration::from_millis(left_ms));
+        Ok(elements
+            .iter()
+            .filter_map(|(key, it)| Some((MacAddr(*key.first_chunk()?), age(it.left_ms?))))
+            .collect())
     }
 
     /// Reads the destinations of recent packets that were sent to the cluster MAC for forwarding while `router` is off.

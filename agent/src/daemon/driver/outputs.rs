@@ -116,6 +116,7 @@ impl Driver {
     fn run_housekeeping(&mut self) {
         let (now, state) = (clock::now(), self.agent.state());
         self.transports.frame_watch.wake_if_silent(now);
+        self.transports.excuse_new_hosts(&self.agent);
         self.housekeeping.report_shares(now, &self.agent);
         if self.housekeeping.systemd.due().is_some_and(|due| now >= due) {
             let line = match self.stop_wait(now) {

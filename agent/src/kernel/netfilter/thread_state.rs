@@ -15,6 +15,7 @@ use tokio::sync::mpsc as async_mpsc;
 
 use super::inheritance::{inherit_routes, inherited, merge_forwards};
 use super::lease::{self, LeaseHandle};
+use super::misdirected::MisdirectedTraffic;
 use super::watch::{Watch, unwatched};
 use super::{Committed, Leftover, Request, Routes, RulesState, Shared, Traces};
 use crate::kernel::connection_reset;
@@ -46,6 +47,7 @@ pub(super) struct State {
     /// Why the kernel rejected the desired rules. If set, the installed rules differ from them.
     refused: Option<String>,
     repairs: u64,
+    misdirected: MisdirectedTraffic,
     shared: Shared,
     sieve: XdpFilter,
 }
@@ -100,7 +102,20 @@ impl State {
         sieve.sync(&wanted);
         let lease = LeaseHandle::start(&wanted, lease_until, rules.commits(), shared.clone(), requests)?;
         let (traced, watch, refused) = (None, None, None);
-        let state = State { rules, wanted, stays, traced, lease, watch, refused, repairs: 0, shared, sieve };
+        let misdirected = MisdirectedTraffic::new(clock::now());
+        let state = State {
+            rules,
+            wanted,
+            stays,
+            traced,
+            lease,
+            watch,
+            refused,
+            repairs: 0,
+            misdirected,
+            shared,
+            sieve,
+        };
         state.await_renewal();
         Ok((state, leftover))
     }
@@ -371,8 +386,10 @@ impl State {
     fn check_misdirected(&mut self) {
         let Ok(mut senders) = self.rules.misdirected_senders() else { return };
         // Ignore cluster hosts, which relay packets for slices that are being handed over.
-        senders.retain(|mac| self.wanted.probes.as_ref().is_none_or(|probes| !probes.hosts.contains(mac)));
-        let Some(first) = senders.first() else {
+        senders
+            .retain(|(mac, _)| self.wanted.probes.as_ref().is_none_or(|probes| !probes.hosts.contains(mac)));
+        let Some(first) = self.misdirected.update(clock::now(), self.lease.lease().is_some(), &senders)
+        else {
             return self.shared.warnings.clear(&MISDIRECTED_TRAFFIC);
         };
         self.shared.warnings.raise(ClientFault::Misdirected {

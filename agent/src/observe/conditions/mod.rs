@@ -220,7 +220,8 @@ impl Condition {
 
     pub fn severity(&self) -> Severity {
         match self {
-            Self::ServiceUnhealthy { failover: Failover::Moved, .. } => Severity::Warning,
+            Self::ServiceUnhealthy { failover: Failover::Moved, .. }
+            | Self::Client(ClientFault::Misdirected { is_relayed: true, .. }) => Severity::Warning,
             Self::Held { outage: true, .. }
             | Self::HostDown { partitioned: true, .. }
             | Self::LeaseExpired

@@ -1,6 +1,7 @@
-//! Tests what the status tells an unprivileged user, and what it says about an edited config file or a hold-down.
+//! Tests what the status tells an unprivileged user, and what it says about traffic and changes to the cluster.
 
 use std::fs::{self, Permissions};
+use std::net::UdpSocket;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
@@ -94,5 +95,31 @@ fn hold_down_after_repeated_pauses_is_shown_and_logged() -> Result<()> {
     })?;
     wait_for(&lab, "the log to explain it", || {
         Ok(paused.agent_log(30).contains("held down after repeated pauses"))
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn added_host_is_not_reported_as_foreign() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(2).lease("3s"))?;
+    let (old, new) = (lab.host(1), lab.host(2));
+    let mut alone = lab.config().clone();
+    alone.hosts.truncate(1);
+    old.write_config(&alone)?;
+    old.start_agent()?;
+    wait_for(&lab, "h1 to serve", || Ok(old.onemac(&["status", "--check"])?.code == 0))?;
+    new.start_agent()?;
+    wait_for(&lab, "datagrams from h2", || {
+        Ok(old.status()?["counters"]["datagrams"]["unknown"].as_u64() > Some(0))
+    })?;
+    ensure_output(old, 0, &["apply", &new.config_path().to_string_lossy()], &[])?;
+    lab.wait_settled()?;
+    let text = ensure_output(old, 0, &["status"], &[])?;
+    ensure!(!text.contains("[gossip-rejected]"), "{text}");
+
+    let foreign = lab.neighbour().within(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    wait_for(&lab, "a foreign sender to be reported", || {
+        foreign.send_to(b"hello", (old.v4(), 7946))?;
+        Ok(old.onemac(&["status"])?.stdout.contains("[gossip-rejected]"))
     })
 }

@@ -3,6 +3,7 @@
 use onemac_core::node::HostStatus;
 
 use super::{Detector, Snapshot, about_hosts};
+use crate::daemon::transports::expects_unknown_senders;
 use crate::observe::conditions::Condition;
 
 /// Number of consecutive missed frames that indicates a fault. Peers send a frame on the VIP's segment with every
@@ -32,14 +33,12 @@ impl Detector<'_> {
         let Snapshot { agent, transports, .. } = *self.snapshot;
         let [forged, replayed, unknown, undecodable] = transports.refusals.recent();
         let mut conditions = Vec::new();
-        // Hosts that are missing from the configuration also send from unknown addresses, but they are reported
-        // separately.
-        if replayed > 0 || unknown > 0 && agent.unlisted_hosts().next().is_none() {
-            let last_sender = transports
-                .socket
-                .last_unknown_sender()
-                .filter(|_| unknown > 0)
-                .map(|address| address.to_string());
+        let last_sender = transports
+            .socket
+            .last_unknown_sender()
+            .filter(|_| unknown > 0 && !expects_unknown_senders(agent));
+        if replayed > 0 || last_sender.is_some() {
+            let last_sender = last_sender.map(|address| address.to_string());
             conditions.push(Condition::RejectedDatagrams {
                 forged,
                 replayed,
