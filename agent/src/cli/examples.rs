@@ -60,6 +60,7 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
             ("onemac status", "Show which host serves what, and any warnings"),
             ("onemac status --verbose", "Add the details of the membership and the kernel"),
             ("onemac status --check --service dns", "Exit with 0 if this host is serving dns"),
+            ("onemac status --nagios", "Report the state of the cluster to Nagios or Icinga"),
         ],
     ),
     (

@@ -9,19 +9,19 @@ use crate::config::instance;
 
 /// Parses the command line and selects the instance for this process. `defaults` holds the config file and run
 /// directory of the unnamed instance.
-pub fn matches(command: Command, defaults: [&str; 2]) -> ArgMatches {
-    let name = command.clone().get_matches().get_one::<String>("instance").cloned();
+pub fn matches(command: Command, defaults: [&str; 2]) -> Result<ArgMatches, clap::Error> {
+    let name = command.clone().try_get_matches()?.get_one::<String>("instance").cloned();
     let mut command = match &name {
         Some(name) => with_defaults(command, defaults, name),
         None => command,
     };
-    let matches = command.get_matches_mut();
+    let matches = command.try_get_matches_from_mut(std::env::args_os())?;
     let levels = std::iter::successors(Some(&matches), |matches| Some(matches.subcommand()?.1));
     let run_dir = levels.last().and_then(|last| last.try_get_one::<PathBuf>("run_dir").ok()?);
     if let Err(why) = instance::select(name.as_deref(), run_dir.map(PathBuf::as_path)) {
-        command.error(ErrorKind::ValueValidation, why).exit();
+        return Err(command.error(ErrorKind::ValueValidation, why));
     }
-    matches
+    Ok(matches)
 }
 
 fn with_defaults(command: Command, [config, run_dir]: [&str; 2], name: &str) -> Command {

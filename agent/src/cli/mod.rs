@@ -9,6 +9,8 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::control::DEFAULT_RUN_DIR;
 use crate::control::messages;
+use crate::observe::overview::Level;
+use crate::observe::plugin::PluginOutput;
 
 pub mod commands;
 pub mod complete;
@@ -40,6 +42,16 @@ pub struct Cli {
 /// Parses the command line, and exits the process if it is invalid.
 pub fn matches() -> clap::ArgMatches {
     instance::matches(groups::with_grouped_help(examples::command()), [DEFAULT_CONFIG, DEFAULT_RUN_DIR])
+        .unwrap_or_else(|error| {
+            // A monitoring system would read the usual exit code as CRITICAL.
+            if error.use_stderr() && std::env::args_os().any(|argument| argument == "--nagios") {
+                let output =
+                    PluginOutput::error(Level::Unknown, error.to_string().lines().next().unwrap_or_default());
+                println!("{output}");
+                std::process::exit(output.exit_code().into());
+            }
+            error.exit()
+        })
 }
 
 /// Path of the config file used by the packaged systemd unit.
@@ -179,20 +191,27 @@ pub enum Command {
     /// Show whether clients are served, which host serves what, and what to do about any problem.
     Status {
         /// Also show slice counts, heartbeats, the lease, the membership view and conntrack usage, and shorten no list.
-        #[arg(long, short, conflicts_with_all = ["json", "check"])]
+        #[arg(long, short, conflicts_with_all = ["json", "one_line"])]
         verbose: bool,
         /// Print JSON.
         #[arg(long)]
         json: bool,
         /// Print one line, and exit with 0 only if this host is serving and the hosts agree on the membership.
         ///
-        /// Intended for monitoring, or as the health check of a BGP daemon that announces the VIPs. Disagreements
+        /// Intended for scripts, or as the health check of a BGP daemon that announces the VIPs. Disagreements
         /// shorter than twice the failure detection time are ignored, so that one host's failure does not make the
         /// others withdraw their routes. This option does not need root.
-        #[arg(long, conflicts_with = "json")]
+        #[arg(long, group = "one_line", conflicts_with = "json")]
         check: bool,
-        /// Require this service to be served; by default, any service is enough.
-        #[arg(long, requires = "check", value_name = "NAME")]
+        /// Act as a monitoring plugin: print one line, and exit with 0 (OK), 1 (WARNING), 2 (CRITICAL) or 3 (UNKNOWN).
+        ///
+        /// Intended for Nagios, Icinga and compatible systems. The verdict covers the whole cluster, so a healthy standby
+        /// is OK, and a service that is unhealthy on every host is CRITICAL, as is an agent that is not running. This
+        /// option does not need root.
+        #[arg(long, group = "one_line", conflicts_with = "json")]
+        nagios: bool,
+        /// Consider only this service; by default, --check accepts any service and --nagios covers all.
+        #[arg(long, requires = "one_line", value_name = "NAME")]
         service: Option<String>,
         /// Selects the agent.
         #[command(flatten)]

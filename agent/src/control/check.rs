@@ -1,8 +1,9 @@
-//! Decides the result of `onemac status --check`.
+//! Decides the results of `onemac status --check` and `--nagios`.
 
 use serde::{Deserialize, Serialize};
 
 use super::messages::{CheckState, Service, ServiceEligibility, State, Status};
+use crate::observe::plugin::PluginOutput;
 use crate::util::error::Result;
 use crate::util::names::join_abbreviated;
 
@@ -28,17 +29,26 @@ pub struct CheckResult {
     pub is_serving: bool,
     /// What this host is serving, or why it is not.
     pub line: String,
+    /// The verdict on the whole cluster. `None` if the result came from an older agent.
+    pub plugin: Option<PluginOutput>,
 }
 
 impl CheckResults {
     pub fn new(status: &Status, errors: Errors) -> Self {
-        let result = |service| {
+        let result = |service, plugin| {
             let verdict = verdict(status, service, errors);
-            CheckResult { is_serving: verdict.is_ok(), line: verdict.unwrap_or_else(|line| line) }
+            CheckResult {
+                is_serving: verdict.is_ok(),
+                line: verdict.unwrap_or_else(|line| line),
+                plugin: Some(plugin),
+            }
         };
-        let services =
-            status.services.iter().map(|service| (service.name.clone(), result(Some(&service.name))));
-        CheckResults { any: result(None), services: services.collect() }
+        let services = status
+            .services
+            .iter()
+            .zip(PluginOutput::by_service(status))
+            .map(|(service, plugin)| (service.name.clone(), result(Some(&service.name), plugin)));
+        CheckResults { any: result(None, PluginOutput::of(status)), services: services.collect() }
     }
 
     /// Returns the result for a service, or for any service if `None`.

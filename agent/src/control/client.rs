@@ -94,7 +94,7 @@ async fn send(run_dir: &Path, request: Builder, body: Bytes) -> Result<Bytes> {
     let stream = UnixStream::connect(&path).await.map_err(|e| match e.kind() {
         std::io::ErrorKind::PermissionDenied => failed!(
             "permission denied for the control socket {}: {e}; run this command as root (only `onemac status \
-             --check` works for other users)",
+             --check` and `--nagios` work for other users)",
             path.display()
         ),
         _ => no_agent(&path, &e),

@@ -1,4 +1,4 @@
-//! The status socket, which lets every user run `onemac status --check`.
+//! The status socket, which lets every user run `onemac status --check` and `--nagios`.
 //!
 //! The agent never reads from it. It sends the results of the check, without the errors of health checks, and closes
 //! the connection. Clients are served one at a time from a cache, so that they cannot use up the agent's file descriptors

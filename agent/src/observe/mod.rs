@@ -6,6 +6,7 @@ pub mod journal;
 pub mod log;
 pub mod metrics;
 pub mod overview;
+pub mod plugin;
 pub mod status;
 pub mod summary;
 pub mod traffic;

@@ -28,9 +28,9 @@ pub enum Failure {
     /// A command was sent but not confirmed, so it may have taken effect or may still do so (exit code 1).
     #[error("{0}")]
     Unconfirmed(String),
-    /// The operation failed, and the reason was already printed to standard output (exit code 1).
+    /// The operation failed, and the reason was already printed to standard output. This is the exit code.
     #[error("see standard output")]
-    AlreadyReported,
+    AlreadyReported(u8),
     /// Invalid usage or configuration (exit code 2).
     #[error("{0}")]
     Usage(String),
@@ -45,7 +45,8 @@ pub enum Failure {
 impl Failure {
     pub fn code(&self) -> u8 {
         match self {
-            Failure::Failed(_) | Failure::Unconfirmed(_) | Failure::AlreadyReported => 1,
+            Failure::Failed(_) | Failure::Unconfirmed(_) => 1,
+            Failure::AlreadyReported(code) => *code,
             Failure::Usage(_) | Failure::File(_) => 2,
             Failure::NoAgent(_) => 3,
         }
@@ -55,7 +56,7 @@ impl Failure {
     pub fn message(&self) -> Option<String> {
         // File errors get no prefix, because editors and scripts expect the line to start with the file name.
         let name = if matches!(self, Failure::File(_)) { "" } else { "onemac: " };
-        (!matches!(self, Failure::AlreadyReported)).then(|| format!("{name}{self}"))
+        (!matches!(self, Failure::AlreadyReported(_))).then(|| format!("{name}{self}"))
     }
 
     pub fn failed(what: impl Display) -> Self {

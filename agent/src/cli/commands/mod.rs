@@ -76,6 +76,9 @@ pub fn execute(command: Command) -> Result<()> {
             }
         }
         Command::Status { check: true, service, run_dir, .. } => status::check(&run_dir, service.as_deref()),
+        Command::Status { nagios: true, service, run_dir, .. } => {
+            status::nagios(&run_dir, service.as_deref())
+        }
         Command::Status { json, verbose, run_dir, .. } => status::status(&run_dir, json, verbose),
         Command::Doctor { file, host, json, run_dir } => {
             doctor::doctor(file.as_deref(), host.as_deref(), &run_dir, json)

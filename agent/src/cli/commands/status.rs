@@ -10,7 +10,7 @@ mod services;
 
 use std::path::Path;
 
-pub use self::check::check;
+pub use self::check::{check, nagios};
 pub use self::details::format_last_seen;
 use self::screen::Screen;
 pub use self::services::lines as service_lines;

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 use super::{Role, Standing, active_hosts, group_by, host_role, main_services, sees_no_active_host};
 use crate::config::setup::DEFAULT_SERVICE;
 use crate::observe::conditions::codes::{Code, cluster, config, host, network, service};
@@ -43,7 +45,7 @@ const HARMLESS_TO_CLIENTS: &[&Code] = &[
 const MAX_GROUPS: usize = 2;
 
 /// The overall state, in the terms of monitoring systems.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Level {
     Ok,
     /// Something needs attention, but no client is known to fail.
@@ -53,15 +55,26 @@ pub enum Level {
     Unknown,
 }
 
+impl fmt::Display for Level {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Ok => "OK",
+            Self::Warning => "WARNING",
+            Self::Critical => "CRITICAL",
+            Self::Unknown => "UNKNOWN",
+        })
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
     pub level: Level,
-    text: String,
+    pub text: String,
 }
 
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", format!("{:?}", self.level).to_uppercase(), self.text)
+        write!(f, "{}: {}", self.level, self.text)
     }
 }
 
@@ -97,7 +110,11 @@ fn outage(status: &Status) -> Option<(Level, String)> {
     };
     let critical = |text| Some((Level::Critical, text));
     if main_services(status).next().is_none() {
-        return Some((Level::Warning, "no clients are served, because every service has `mode: off`".into()));
+        let which = if status.services.len() == 1 { "the" } else { "every" };
+        return Some((
+            Level::Warning,
+            format!("no clients are served, because {which} service has `mode: off`"),
+        ));
     }
     // During a handover, the hosts' reports can be a moment apart.
     let is_moving = |service: &Service| service.unsettled > 0 && status.view.agreed;

@@ -44,6 +44,9 @@ fn unprivileged_user_can_check_but_not_read_errors_or_change_anything() -> Resul
         (&check_db[..], 1, "h1 does not serve db: unhealthy"),
         (&["status", "--check"], 0, "h1 serves default"),
         (&["status", "--check", "--service", "mail"], 2, "unknown service"),
+        (&["status", "--nagios"], 2, "ONEMAC CRITICAL: no host is serving db ["),
+        (&["status", "--nagios", "--service", "mail"], 3, "ONEMAC UNKNOWN: unknown service"),
+        (&["status", "--nagios", "--check"], 3, "ONEMAC UNKNOWN: "),
         (&["status", "--json"], 1, "permission denied"),
         (&["drain"], 1, "permission denied"),
     ] {
@@ -59,6 +62,8 @@ fn unprivileged_user_can_check_but_not_read_errors_or_change_anything() -> Resul
     host.kill_agent();
     let (code, text) = as_nobody(host, &["status", "--check"])?;
     ensure!(code == Some(3), "{text}");
+    let (code, text) = as_nobody(host, &["status", "--nagios"])?;
+    ensure!(code == Some(2) && text.lines().count() == 1, "{text}");
     Ok(())
 }
 

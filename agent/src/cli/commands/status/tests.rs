@@ -5,6 +5,7 @@ use onemac_core::node::HoldReason;
 use super::*;
 use crate::control::messages::{CheckState, Exclusion, Host, Service, ServiceMode, State, example};
 use crate::observe::conditions::{ClientFault, Condition, Failover, HoldContext, ProbeFault};
+use crate::observe::plugin::PluginOutput;
 
 /// Returns the status of hosts a and b, which share `dns` and an incidental `default`.
 fn healthy() -> Status {
@@ -274,4 +275,41 @@ fn truncated_output_keeps_the_failed_host_and_the_most_severe_fault() {
     }
     let whole = text(&status, Screen::new(80, 24), true);
     assert!(["fault 39", "h59", "service service-63"].iter().all(|words| whole.contains(words)), "{whole}");
+}
+
+#[test]
+fn plugin_follows_the_verdict_of_each_service() {
+    // The whole cluster, dns and default.
+    let codes = |status: &Status| -> Vec<u8> {
+        [PluginOutput::of(status)]
+            .into_iter()
+            .chain(PluginOutput::by_service(status))
+            .map(|it| it.exit_code())
+            .collect()
+    };
+    let mut status = healthy();
+    status.services[0].mode = ServiceMode::Single;
+    exclude(&mut status, 0, Exclusion::Standby, CheckState::Passing);
+    assert_eq!(codes(&status), [0, 0, 0]);
+
+    exclude(&mut status, 0, Exclusion::Check, CheckState::Failing);
+    status.warnings.push(unhealthy("dns", "a", "hunter2", Failover::Moved));
+    assert_eq!(codes(&status), [1, 1, 0]);
+
+    set_checks(&mut status, CheckState::Failing);
+    status.warnings.push(unhealthy("dns", "b", "hunter2", Failover::NoHealthyHost));
+    assert_eq!(codes(&status), [2, 2, 0]);
+    assert_eq!(
+        PluginOutput::of(&status).to_string(),
+        "ONEMAC CRITICAL: no healthy host is serving dns, so clients probably fail [service-unhealthy] | \
+         hosts_up=2;;;0;2 warnings=2;;;0"
+    );
+}
+
+#[test]
+fn misdirected_traffic_is_critical_only_if_it_is_lost() {
+    for (is_relayed, level) in [(true, "WARNING"), (false, "CRITICAL")] {
+        let fault = ClientFault::Misdirected { sender: [2; 6], cluster_mac: [4; 6], is_relayed };
+        assert!(verdict(|status| status.warnings.push(Condition::from(fault).into())).starts_with(level));
+    }
 }

@@ -1,0 +1,69 @@
+//! The verdict in the convention of monitoring plugins, which Nagios, Icinga and others read.
+//!
+//! Every user may see it, so it names warnings only by their codes, and never quotes a health check.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::overview::{Level, Verdict};
+use super::status::{Service, Status, Warning};
+
+/// One line of output, and its exit code.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PluginOutput {
+    level: Level,
+    text: String,
+    performance_data: Option<String>,
+}
+
+impl PluginOutput {
+    /// Returns the output for the whole cluster.
+    pub fn of(status: &Status) -> Self {
+        let Verdict { level, mut text } = Verdict::of(status);
+        let codes = status.warnings.iter().map(|warning| warning.code.as_str());
+        let codes: BTreeSet<&str> = codes.filter(|code| !code.is_empty()).collect();
+        if !codes.is_empty() {
+            text += &format!(" [{}]", Vec::from_iter(codes).join(", "));
+        }
+        let up = status.hosts.iter().filter(|host| host.alive).count();
+        let data = format!("hosts_up={up};;;0;{} warnings={};;;0", status.hosts.len(), status.warnings.len());
+        PluginOutput { level, text, performance_data: Some(data) }
+    }
+
+    /// Returns the output for each service, in order, as if the cluster had no other service.
+    pub fn by_service(status: &Status) -> impl Iterator<Item = Self> {
+        let mut narrowed = status.clone();
+        status.services.iter().map(move |service| {
+            let applies = |warning: &&Warning| {
+                warning.about.as_ref().and_then(|it| it.service.as_ref()).is_none_or(|it| *it == service.name)
+            };
+            narrowed.services = vec![Service { incidental: false, ..service.clone() }];
+            narrowed.warnings = status.warnings.iter().filter(applies).cloned().collect();
+            Self::of(&narrowed)
+        })
+    }
+
+    /// Returns the output for a status that could not be read.
+    pub fn error(level: Level, why: impl fmt::Display) -> Self {
+        PluginOutput { level, text: why.to_string(), performance_data: None }
+    }
+
+    pub fn exit_code(&self) -> u8 {
+        match self.level {
+            Level::Ok => 0,
+            Level::Warning => 1,
+            Level::Critical => 2,
+            Level::Unknown => 3,
+        }
+    }
+}
+
+impl fmt::Display for PluginOutput {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // A vertical bar would start the performance data.
+        write!(f, "ONEMAC {}: {}", self.level, self.text.replace(|c: char| c.is_control() || c == '|', " "))?;
+        self.performance_data.as_ref().map_or(Ok(()), |data| write!(f, " | {data}"))
+    }
+}
