@@ -28,6 +28,7 @@ mod slice_states;
 mod status;
 mod stop_wait;
 mod systemd;
+mod traffic_meter;
 mod transports;
 
 use std::net::{IpAddr, SocketAddr};
@@ -254,6 +255,7 @@ async fn serve(
     let seeds: Vec<SocketAddr> = configs.peers().into_keys().collect();
     let anti_entropy = AntiEntropy::start(me, &seeds, Arc::clone(&socket), gossip_queue, bodies).await;
     let anti_entropy = anti_entropy.map_err(|e| failed!("cannot start gossip: {e:#}"))?;
+    anti_entropy.publish_traffic(traffic_meter::start()?);
     let known = kernel.path_state().await;
     let PathState { up, index, mac, .. } = known;
     let beacon =

@@ -177,6 +177,7 @@ impl Snapshot<'_> {
             still_relaying: live.is_some_and(|report| report.state == HostState::Draining)
                 && self.probes.has_vip_traffic(self.now, &h.name, &self.context.host.name),
             slices: services.map(|service| (service.clone(), count(&service))).collect(),
+            packets_per_second: live.and_then(|_| self.transports.anti_entropy.traffic_of(&h.name)),
             moving: live.map_or(0, |report| report.moving.values().map(SliceSet::len).sum()),
             connections: left.connections,
             oldest_s: left.oldest_s,

@@ -1,8 +1,8 @@
 //! Anti-entropy protocol, implemented by running chitchat over the gossip socket.
 //!
 //! It ensures that every report body eventually reaches every host despite packet loss, through other hosts if
-//! necessary. Liveness is decided only by heartbeats and the core. chitchat's own failure detector is used only to
-//! choose gossip partners.
+//! necessary. It also carries each host's measured traffic. Liveness is decided only by heartbeats and the core.
+//! chitchat's own failure detector is used only to choose gossip partners and to discard stale measurements.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,9 +20,12 @@ use tokio::sync::{Mutex, mpsc};
 
 use super::auth::Kind;
 use super::socket::{Datagram, GossipSocket};
+use crate::observe::status::PacketRates;
 
 /// Key under which chitchat stores each host's report body.
-const KEY: &str = "body";
+const BODY_KEY: &str = "body";
+/// Key of the measured traffic, as JSON. Every release takes any key that starts with [`BODY_KEY`] for a report body.
+const TRAFFIC_KEY: &str = "traffic";
 
 /// Interval between chitchat rounds. A host requests lost messages at the next heartbeat, so the rounds only repair
 /// losses that it cannot detect.
@@ -84,7 +87,7 @@ impl AntiEntropy {
         handle
             .with_chitchat(|chitchat| {
                 let bodies = bodies.clone();
-                let listener = chitchat.subscribe_event(KEY, move |event| {
+                let listener = chitchat.subscribe_event(BODY_KEY, move |event| {
                     if let Ok(body) = BASE64.decode(event.value) {
                         let _ = bodies.send(body);
                     }
@@ -101,7 +104,27 @@ impl AntiEntropy {
         if value.len() > VALUE_MAX {
             return;
         }
-        self.handle.with_chitchat(|c| c.self_node_state().set(KEY, value.as_str())).await;
+        self.handle.with_chitchat(|c| c.self_node_state().set(BODY_KEY, value.as_str())).await;
+    }
+
+    /// Publishes this host's traffic whenever it has been measured.
+    pub fn publish_traffic(&self, mut measurements: mpsc::Receiver<Option<PacketRates>>) {
+        let chitchat = self.handle.chitchat();
+        tokio::spawn(async move {
+            while let Some(rates) = measurements.recv().await {
+                chitchat.lock().await.self_node_state().set(TRAFFIC_KEY, serde_json::json!(rates));
+            }
+        });
+    }
+
+    /// Returns the traffic that a host's current agent has published, if any.
+    pub fn traffic_of(&self, host: &str) -> Option<PacketRates> {
+        let chitchat = self.handle.chitchat();
+        // All users of the lock run on this thread, and none holds it while it waits.
+        let chitchat = chitchat.try_lock().ok()?;
+        let runs = chitchat.live_nodes().filter(|id| *id.node_id == *host);
+        let state = chitchat.node_state(runs.max_by_key(|id| id.generation_id)?)?;
+        serde_json::from_str(state.get(TRAFFIC_KEY)?).ok()
     }
 
     /// Returns a future that completes if the gossip task terminates unexpectedly.

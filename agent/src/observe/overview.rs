@@ -120,6 +120,17 @@ impl Standing {
         })
     }
 
+    /// Describes the role, share, traffic and health in one phrase. `rate` comes from [`packet_rate`].
+    pub fn describe(&self, rate: &str) -> String {
+        let share =
+            if self.percent > 0 { format!(", {} % ({rate} packets/s)", self.percent) } else { String::new() };
+        format!("{}{share}, {}", self.role, self.health_with_remark())
+    }
+
+    pub fn health_with_remark(&self) -> String {
+        self.remark.as_ref().map_or(self.health().into(), |remark| format!("{}; {remark}", self.health()))
+    }
+
     pub fn health(&self) -> &'static str {
         match self.check {
             Some(CheckState::Passing) => "healthy",
@@ -192,6 +203,19 @@ pub fn percent(slices: u32, total: u32) -> u32 {
         0 => 0,
         _ if slices >= total => 100,
         _ => ((slices * 100 + total / 2) / total).clamp(1, 99),
+    }
+}
+
+/// Formats the packets per second that a host accepts for these services together. Several hosts give their average.
+pub fn packet_rate(hosts: &[&Host], services: &[&Service]) -> String {
+    let of_host = |host: &&Host| {
+        let rates = host.packets_per_second.as_ref()?;
+        services.iter().try_fold(0.0, |sum, service| Some(sum + rates.get(&service.name)?))
+    };
+    match hosts.iter().map(of_host).sum::<Option<f64>>().map(|sum| sum / hosts.len() as f64) {
+        None => "unknown".into(),
+        Some(rate) if rate > 0.0 && rate < 10.0 => format!("{rate:.1}"),
+        Some(rate) => format!("{rate:.0}"),
     }
 }
 

@@ -242,7 +242,7 @@ pub struct View {
 }
 
 /// A cluster member, as seen by the local host.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Host {
     pub name: String,
@@ -269,6 +269,8 @@ pub struct Host {
     pub still_relaying: bool,
     /// Number of slices that the host reports as accepted, by service.
     pub slices: BTreeMap<String, u32>,
+    /// The measured traffic. `None` if the host is not running, has just started or runs an older release.
+    pub packets_per_second: Option<PacketRates>,
     /// Number of slices that have been handed over but may still have connections on the host.
     pub moving: u32,
     /// Number of connections in those slices, according to the host's last conntrack scan.
@@ -285,6 +287,9 @@ pub struct Host {
     /// IDs of the secrets that the host accepts, preferred one first. Empty if the host has not reported them.
     pub secrets: Vec<String>,
 }
+
+/// Packets per second that a host has recently accepted, by service.
+pub type PacketRates = BTreeMap<String, f64>;
 
 /// Age of the latest report that one host is receiving another's delivery probes. A field is `None` if the probes are
 /// not being received.

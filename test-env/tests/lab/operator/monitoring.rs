@@ -4,10 +4,13 @@ use std::fs::{self, Permissions};
 use std::net::UdpSocket;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
+use onemac_test_env::dns::Prober;
 use onemac_test_env::{Host, Lab, Plan};
+use serde_json::Value;
 
 use super::{ensure_output, row, wait_for};
 
@@ -127,4 +130,30 @@ fn added_host_is_not_reported_as_foreign() -> Result<()> {
         foreign.send_to(b"hello", (old.v4(), 7946))?;
         Ok(old.onemac(&["status"])?.stdout.contains("[gossip-rejected]"))
     })
+}
+
+/// Only chitchat carries the measurements, so this fails without it.
+#[test]
+#[ignore = "needs root"]
+fn every_host_shows_where_the_traffic_of_one_client_goes() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
+    let prober = Prober::new(lab.clients(), 1, 0);
+    let owner = lab.host(1).onemac(&["owner", "--json", &prober.clients()[0].to_string()])?.stdout;
+    let is_first = serde_json::from_str::<Value>(&owner)?["owner"] == "h1";
+    let [busy, idle] = if is_first { [1, 2] } else { [2, 1] }.map(|number| lab.host(number));
+    let rate = |on: &Host, of: &Host| -> Result<Option<f64>> {
+        Ok(row(&on.status()?, &of.name())?["packets_per_second"]["default"].as_f64())
+    };
+    let _watch = prober.watch(Duration::from_millis(10))?;
+    for host in lab.hosts() {
+        lab.wait_until("both rates", Duration::from_secs(60), || {
+            let rates = (rate(host, busy)?, rate(host, idle)?);
+            ensure!(matches!(rates, (Some(10.0..150.0), Some(0.0..5.0))), "{rates:?}");
+            Ok(true)
+        })?;
+    }
+    busy.kill_agent();
+    wait_for(&lab, "the host to be down", || Ok(row(&idle.status()?, &busy.name())?["state"] == "gone"))?;
+    ensure!(rate(idle, busy)?.is_none(), "a host that is down still has traffic");
+    Ok(())
 }

@@ -1,9 +1,9 @@
-//! Renders each service with its ports, and each host's role, share and health.
+//! Renders each service with its ports, and each host's role, share, traffic and health.
 
 use crate::cli::commands::backend_table;
 use crate::config::setup::DEFAULT_SERVICE;
-use crate::control::messages::{Service, ServiceMode, Status};
-use crate::observe::overview::{Standing, active_hosts, group_by, main_services};
+use crate::control::messages::{Host, Service, ServiceMode, Status};
+use crate::observe::overview::{Standing, active_hosts, group_by, main_services, packet_rate};
 use crate::util::names::{join_abbreviated, join_with_and};
 
 /// With more services than this, those that are in the same state on every host share one table.
@@ -13,7 +13,8 @@ const MAX_SEPARATE_HOSTS: usize = 8;
 /// Maximum number of services that are listed above one table.
 const MAX_LISTED_SERVICES: usize = 8;
 
-type Row = [String; 4];
+/// Hosts that share a row, and their state.
+type Row<'a> = (Standing, Vec<&'a Host>);
 
 /// Returns the lines that say which host serves what. `verbose` turns all grouping off.
 pub fn lines(status: &Status, verbose: bool) -> Vec<String> {
@@ -23,18 +24,21 @@ pub fn lines(status: &Status, verbose: bool) -> Vec<String> {
         let identity = (!is_grouped).then_some(&service.name);
         ((identity, &service.mode, rows(status, service, verbose)), *service)
     });
-    let tables = group_by(tables);
-    let header = ["HOST", "ROLE", "CLIENTS", "HEALTH"].map(String::from);
-    let all_rows = || tables.iter().flat_map(|((.., rows), _)| rows).chain([&header]);
+    let render = |((.., rows), services): ((_, _, Vec<Row<'_>>), Vec<&Service>)| {
+        (heading(status, &services), rows.iter().map(|row| cells(status, row, &services)).collect())
+    };
+    let tables: Vec<(String, Vec<_>)> = group_by(tables).into_iter().map(render).collect();
+    let header = ["HOST", "ROLE", "CLIENTS", "PACKETS/S", "HEALTH"].map(String::from);
+    let all_rows = || tables.iter().flat_map(|(_, rows)| rows).chain([&header]);
     let [host, role] = [0, 1].map(|column| all_rows().map(|row| row[column].len()).max().unwrap_or(0));
-    let line = |row: &Row| format!("  {:host$}  {:role$}  {:>7}  {}", row[0], row[1], row[2], row[3]);
+    let line = |row: &[String; 5]| {
+        format!("  {:host$}  {:role$}  {:>7}  {:>9}  {}", row[0], row[1], row[2], row[3], row[4])
+    };
 
     let mut parts: Vec<Vec<String>> = Vec::new();
-    for ((.., rows), services) in &tables {
+    for (heading, rows) in &tables {
         let header = parts.is_empty().then_some(&header);
-        parts.push(
-            [heading(status, services)].into_iter().chain(header.into_iter().chain(rows).map(line)).collect(),
-        );
+        parts.push([heading.clone()].into_iter().chain(header.into_iter().chain(rows).map(line)).collect());
     }
     parts.extend(
         [remaining_traffic(status), real_servers(status)].into_iter().filter(|lines| !lines.is_empty()),
@@ -42,7 +46,8 @@ pub fn lines(status: &Status, verbose: bool) -> Vec<String> {
     parts.join(&String::new())
 }
 
-fn heading(status: &Status, services: &[&Service]) -> String {
+/// Describes the ports and the mode of services that share a table.
+pub fn heading(status: &Status, services: &[&Service]) -> String {
     let mode = if services[0].mode == ServiceMode::Single { "active/standby" } else { "active/active" };
     let describe = |service: &&Service| {
         let vips: Vec<String> = service.vips.iter().map(ToString::to_string).collect();
@@ -74,22 +79,22 @@ fn heading(status: &Status, services: &[&Service]) -> String {
     }
 }
 
-fn rows(status: &Status, service: &Service, verbose: bool) -> Vec<Row> {
+fn rows<'a>(status: &'a Status, service: &Service, verbose: bool) -> Vec<Row<'a>> {
     let is_grouped = !verbose && status.hosts.len() > MAX_SEPARATE_HOSTS;
     let standings = status.hosts.iter().filter_map(|host| {
         let identity = (!is_grouped || host.name == status.host).then_some(&host.name);
-        Some(((identity, Standing::of(status, service, host)?), host.name.as_str()))
+        Some(((identity, Standing::of(status, service, host)?), host))
     });
-    let row = |((_, standing), hosts): ((_, Standing), Vec<&str>)| {
-        let names = match hosts[..] {
-            [host] if host == status.host => format!("{host} (this host)"),
-            _ => join_abbreviated(&hosts),
-        };
-        let remark = standing.remark.as_ref().map(|remark| format!("; {remark}")).unwrap_or_default();
-        let share = if standing.percent > 0 { format!("{} %", standing.percent) } else { "-".into() };
-        [names, standing.role.to_string(), share, format!("{}{remark}", standing.health())]
+    group_by(standings).into_iter().map(|((_, standing), hosts)| (standing, hosts)).collect()
+}
+
+fn cells(status: &Status, (standing, hosts): &Row<'_>, services: &[&Service]) -> [String; 5] {
+    let names = match hosts[..] {
+        [host] if host.name == status.host => format!("{} (this host)", host.name),
+        _ => join_abbreviated(&hosts.iter().map(|host| &host.name).collect::<Vec<_>>()),
     };
-    group_by(standings).into_iter().map(row).collect()
+    let share = if standing.percent > 0 { format!("{} %", standing.percent) } else { "-".into() };
+    [names, standing.role.to_string(), share, packet_rate(hosts, services), standing.health_with_remark()]
 }
 
 /// Says where the traffic goes that the tables do not cover.
@@ -106,7 +111,7 @@ fn remaining_traffic(status: &Status) -> Vec<String> {
 }
 
 /// Renders the table of real servers for services in director mode.
-fn real_servers(status: &Status) -> Vec<String> {
+pub fn real_servers(status: &Status) -> Vec<String> {
     let forwarded: Vec<_> = status.services.iter().filter(|service| !service.backends.is_empty()).collect();
     if forwarded.is_empty() {
         return Vec::new();

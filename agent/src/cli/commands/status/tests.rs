@@ -62,9 +62,9 @@ cluster c  VIP 192.0.2.53
 host    a  serving 50 % of the clients of dns
 
 service dns (53/udp): active/active
-  HOST           ROLE    CLIENTS  HEALTH
-  a (this host)  active     50 %  healthy
-  b              active     50 %  healthy
+  HOST           ROLE    CLIENTS  PACKETS/S  HEALTH
+  a (this host)  active     50 %    unknown  healthy
+  b              active     50 %    unknown  healthy
 
 Ping and all other ports go to a and b, without a health check.
 
@@ -152,7 +152,7 @@ fn held_down_host_is_not_called_active() {
     for words in [
         "by b; a is held down",
         "serving no clients (held down)",
-        "held down        -  healthy; repeated pauses",
+        "held down        -    unknown  healthy; repeated pauses",
     ] {
         assert!(text.contains(words), "{words} is missing in\n{text}");
     }
@@ -181,7 +181,7 @@ fn standby_is_called_a_standby() {
     let text = text(&status, None, false);
     for line in [
         "host    a  serving no clients (standby for dns)",
-        "  a (this host)  standby        -  healthy",
+        "  a (this host)  standby        -    unknown  healthy",
         "No action is needed.",
     ] {
         assert!(text.lines().any(|it| it == line), "{line} is missing in\n{text}");
@@ -311,5 +311,17 @@ fn misdirected_traffic_is_critical_only_if_it_is_lost() {
     for (is_relayed, level) in [(true, "WARNING"), (false, "CRITICAL")] {
         let fault = ClientFault::Misdirected { sender: [2; 6], cluster_mac: [4; 6], is_relayed };
         assert!(verdict(|status| status.warnings.push(Condition::from(fault).into())).starts_with(level));
+    }
+}
+
+#[test]
+fn uneven_traffic_is_shown_without_a_warning() {
+    let mut status = healthy();
+    for (host, rate) in status.hosts.iter_mut().zip([1234.4, 0.3]) {
+        host.packets_per_second = Some([("dns".into(), rate), ("default".into(), 7.0)].into());
+    }
+    let text = text(&status, None, false);
+    for words in ["50 %       1234  healthy", "50 %        0.3  healthy", "No action is needed."] {
+        assert!(text.contains(words), "{words} is missing in\n{text}");
     }
 }
