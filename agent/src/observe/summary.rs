@@ -22,6 +22,8 @@ pub struct WarningGroup {
     /// One sentence for each cause.
     pub what: Vec<String>,
     pub remedy: String,
+    /// Whether any of the warnings affects clients.
+    pub urgent: bool,
 }
 
 impl WarningGroup {
@@ -59,6 +61,7 @@ pub fn group_warnings(status: &Status) -> Vec<WarningGroup> {
         code: group[0].code.clone(),
         what: sentences(&group, &alive),
         remedy: group[0].advice.clone(),
+        urgent: group[0].urgent,
     };
     groups.into_iter().map(to_group).collect()
 }

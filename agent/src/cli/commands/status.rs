@@ -12,8 +12,8 @@ use std::path::Path;
 
 pub use self::check::{check, nagios};
 pub use self::details::format_last_seen;
-use self::screen::Screen;
-pub use self::services::lines as service_lines;
+pub use self::screen::Screen;
+pub use self::services::{heading as service_heading, real_servers};
 use super::inspect::{annotated_status, sorted_status};
 use crate::config::setup;
 use crate::control::messages::{Status, Warning};
@@ -54,7 +54,7 @@ fn text(status: &Status, screen: Option<Screen>, verbose: bool) -> String {
     let head = layout(
         [Verdict::of(status).to_string(), String::new()].into_iter().chain(identity(status)).collect(),
     );
-    let mut services = layout(service_lines(status, verbose));
+    let mut services = layout(services::lines(status, verbose));
     let mut advice = layout([warning_lines(status), note_lines(status)].concat());
     if advice.is_empty() && is_normal(status) {
         advice.push("No action is needed.".into());

@@ -16,7 +16,7 @@ use crate::util::error::Failure;
 fn status(edit: impl FnOnce(&mut Value)) -> Status {
     let host = |name: &str, slices: u32| {
         json!({ "name": name, "state": "serving", "alive": true, "weight": 1, "heard_ms": 40,
-                "slices": { "default": slices } })
+                "slices": { "default": slices }, "packets_per_second": { "default": slices } })
     };
     let mut status = json!({
         "cluster": "ns-ams", "host": "ns1", "state": "serving", "view": { "id": "234cd0c7", "agreed": true },
@@ -62,12 +62,13 @@ fn healthy_cluster() {
             "cluster ns-ams  VIP 192.0.2.53, 2001:db8::53",
             "host    ns1  serving 33 % of the clients",
             "",
-            "  HOST  ROLE            WEIGHT LAST SEEN  CLIENTS",
-            "> ns1   active               1         -    33.4 % #######",
-            "  ns2   active               1     40 ms    33.3 % #######",
-            "  ns3   active               1     40 ms    33.3 % #######",
+            "  HOST  ROLE    CLIENTS  PACKETS/S  HEALTH           WEIGHT  LAST SEEN",
+            "> ns1   active   33.4 %        342  no health check       1          -",
+            "  ns2   active   33.3 %        341  no health check       1      40 ms",
+            "  ns3   active   33.3 %        341  no health check       1      40 ms",
         ]
     );
+    assert_eq!(text.matches("  ns2 ").count(), 1, "{text}");
 }
 
 #[test]
@@ -77,6 +78,7 @@ fn one_host_is_down() {
             s["hosts"][1]["alive"] = json!(false);
             s["hosts"][1]["state"] = json!("gone");
             s["hosts"][1]["heard_ms"] = json!(12_000);
+            s["hosts"][1]["packets_per_second"] = Value::Null;
             s["hosts"][1]["slices"] = json!({});
             set_warning(s, "host ns2 is down: no heartbeat for 12 s", "check that machine");
         }),
@@ -85,7 +87,7 @@ fn one_host_is_down() {
     assert_shows(
         &board,
         &[
-            "  ns2   down                 1      12 s     0.0 %",
+            "  ns2   down      0.0 %    unknown  -                     1       12 s",
             "! host ns2 is down",
             "-> check that machine",
         ],
@@ -149,7 +151,7 @@ fn selected_host_stays_visible() {
 }
 
 #[test]
-fn wide_terminal_shows_events() {
+fn events_are_shown_beside_or_below_the_warnings() {
     let mut board = Board::new(status(|_| {}), false);
     let log = Events::new("ns-ams", "ns1");
     for n in 0..200 {
@@ -158,7 +160,9 @@ fn wide_terminal_shows_events() {
     board.push_events(log.after(0));
     let wide = screen(&board, 140, 24).join("\n");
     assert!(wide.contains("! ns1: fault 199") && wide.contains("no warnings"), "{wide}");
-    assert!(!assert_shows(&board, &[]).contains("fault"));
+    assert_shows(&board, &["fault 199", "no warnings"]);
+    board.update(Ok(status(|s| set_warning(s, "a long story", &"word ".repeat(500)))), None);
+    assert_shows(&board, &["a long story", "for more", "fault 199", "fault 197"]);
 }
 
 #[test]
