@@ -4,7 +4,6 @@
 //! Any text on the page may be untrusted, such as names or responses from broken servers, so all of it is escaped with
 //! [`Text`].
 
-use std::f64::consts::TAU;
 use std::fmt::{self, Display, Formatter, Write};
 
 use crate::observe::events::{Event, Level};
@@ -23,9 +22,8 @@ pub const SCRIPT: &str = include_str!("page.js");
 const EVENTS: usize = 100;
 /// Number of host colours. Hosts that share a colour are distinguished by name.
 const COLOURS: usize = 8;
-/// Radii of the ring chart's band and of the labels around it, in SVG units.
+/// Radius of the ring chart's band, in SVG units.
 const BAND: f64 = 70.0;
-const NAMES: f64 = 96.0;
 
 /// Untrusted text that is HTML-escaped when displayed.
 struct Text<T>(T);
@@ -50,6 +48,13 @@ impl<T: Display> Display for Text<T> {
 pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
     let s = status;
     let warnings = group_warnings(s);
+    let verdict = Verdict::of(s);
+    let (level, mark) = match verdict.level {
+        overview::Level::Ok => ("ok", "✓"),
+        overview::Level::Warning => ("warning", "!"),
+        overview::Level::Critical => ("critical", "✕"),
+        overview::Level::Unknown => ("unknown", "?"),
+    };
     format!(
         r#"<!doctype html>
 <html lang="en">
@@ -65,18 +70,19 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
 </head>
 <body>
 <p id="silence" role="status" hidden></p>
-<main>
+<main class="{level}">
 <header>
 <h1>{cluster}</h1>
 <p>{vips} <span class="mac">{link}</span></p>
 </header>
-{verdict}{problems}{notes}
+<p class="verdict"><b>{mark}</b> {verdict}</p>
+{problems}{notes}
 <section class="rings" aria-label="Share of clients per host">
 {rings}</section>
 <section>
 <h2>Hosts</h2>
 <div class="wide"><table>
-<thead><tr><th>Host<th>Role<th>Last seen<th>Clients<th>Services</thead>
+<thead><tr><th>Host<th>Role<th>Last seen<th>Clients<th>Packets/s<th>Services</thead>
 <tbody>
 {hosts}</tbody>
 </table></div>
@@ -99,7 +105,7 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
         host = Text(&s.host),
         vips = Text(s.describe_vips().join(" ")),
         link = Text(s.describe_link()),
-        verdict = verdict(s),
+        verdict = Text(verdict),
         notes = notes(s),
         problems = warnings.iter().map(problem).collect::<String>(),
         rings = overview::main_services(s).map(|service| ring(s, service)).collect::<String>(),
@@ -107,12 +113,6 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
         here = local_details(s, rates),
         events = list(events),
     )
-}
-
-fn verdict(s: &Status) -> String {
-    let verdict = Verdict::of(s);
-    let (class, mark) = if verdict.level == overview::Level::Ok { ("", "✓") } else { ("bad", "!") };
-    format!(r#"<p class="verdict {class}"><b>{mark}</b> {}</p>"#, Text(verdict))
 }
 
 /// Renders what is worth knowing but is not a fault.
@@ -127,42 +127,38 @@ fn notes(s: &Status) -> String {
 
 fn problem(group: &WarningGroup) -> String {
     let what: String = group.lines().map(|what| format!("<b>{}</b>", Text(what))).collect();
-    format!(r#"<div class="problem">{what}<p>{}</p></div>"#, Text(&group.remedy))
+    let class = if group.urgent { " urgent" } else { "" };
+    format!(r#"<div class="problem{class}">{what}<p>{}</p></div>"#, Text(&group.remedy))
 }
 
 /// Renders a ring chart of each host's current share of a service.
 fn ring(s: &Status, service: &Service) -> String {
     let all = f64::from(s.slices.max(1));
-    let (mut arcs, mut names, mut shares) = (String::new(), String::new(), Vec::new());
-    let mut from = 0.0;
+    let (mut arcs, mut legend, mut shares) = (String::new(), String::new(), Vec::new());
+    let (mut from, mut has_healthy_host) = (0.0, false);
     for (i, host) in s.hosts.iter().enumerate() {
         let slices = f64::from(host.slices.get(&service.name).copied().unwrap_or(0)).min(all - from);
         if slices <= 0.0 {
             continue;
         }
         let share = slices * 100.0 / all;
+        let is_healthy = host.services.get(&service.name).is_none_or(|standing| standing.healthy);
+        has_healthy_host |= is_healthy;
+        let colour = if is_healthy { format!("c{}", i % COLOURS) } else { "bad".into() };
         // Leave a gap between neighbouring arcs, unless one host has all the slices.
         let arc = if slices < all { (slices - all / 250.0).max(all / 500.0) } else { all };
         let _ = write!(
             arcs,
-            r#"<circle class="c{}" r="{BAND}" pathLength="{all}" stroke-dasharray="{arc:.1} {:.1}" stroke-dashoffset="{:.1}"/>"#,
-            i % COLOURS,
+            r#"<circle class="{colour}" r="{BAND}" pathLength="{all}" stroke-dasharray="{arc:.1} {:.1}" stroke-dashoffset="{:.1}"/>"#,
             all - arc,
             -from
         );
-        let middle = (from + slices / 2.0) / all * TAU;
         if share >= 4.0 {
-            let (x, y) = (NAMES * middle.sin(), -NAMES * middle.cos());
-            let anchor = if x > 20.0 {
-                "start"
-            } else if x < -20.0 {
-                "end"
-            } else {
-                "middle"
-            };
-            let name = Text(&host.name);
-            let _ =
-                write!(names, r#"<text x="{x:.1}" y="{:.1}" text-anchor="{anchor}">{name}</text>"#, y + 4.0);
+            let _ = write!(
+                legend,
+                r#"<span><i class="{colour}"></i>{} {share:.0}&nbsp;%</span>"#,
+                Text(&host.name)
+            );
         }
         shares.push(format!("{} {share:.0} %", host.name));
         from += slices;
@@ -178,22 +174,17 @@ fn ring(s: &Status, service: &Service) -> String {
         [first, _, _, ..] => format!(r#"<tspan x="0" dy="15">{}, …</tspan>"#, Text(first)),
         ports => format!(r#"<tspan x="0" dy="15">{}</tspan>"#, Text(ports.join(", "))),
     };
-    let is_healthy = |h: &Host| {
-        h.slices.get(&service.name).is_some_and(|slices| *slices > 0)
-            && h.services.get(&service.name).is_none_or(|standing| standing.healthy)
-    };
     let outage = match from {
-        0.0 => r#"<tspan x="0" dy="15">not served</tspan>"#,
-        _ if !s.hosts.iter().any(is_healthy) => r#"<tspan class="bad" x="0" dy="15">no healthy host</tspan>"#,
+        0.0 => r#"<tspan class="bad" x="0" dy="15">not served</tspan>"#,
+        _ if !has_healthy_host => r#"<tspan class="bad" x="0" dy="15">no healthy host</tspan>"#,
         _ => "",
     };
     format!(
-        r#"<svg viewBox="-150 -112 300 224" role="img" aria-label="{}: {}">
+        r#"<figure><svg viewBox="-90 -90 180 180" role="img" aria-label="{}: {}">
 <circle class="nobody" r="{BAND}"/>
 <g transform="rotate(-90)">{arcs}</g>
-<g class="names">{names}</g>
 <text class="service" y="4">{}{ports}{outage}</text>
-</svg>
+</svg><figcaption>{legend}</figcaption></figure>
 "#,
         Text(&service.name),
         Text(shares.join(", ")),
@@ -223,20 +214,19 @@ fn row(s: &Status, i: usize, h: &Host) -> String {
         Some(ms) => format!("{} ago", format_age(ms / 1000)),
     };
     let share = s.share(h) * 100.0;
+    let rate = overview::packet_rate(&[h], &Vec::from_iter(overview::main_services(s)));
     let standings = overview::main_services(s).filter(|_| h.alive);
-    let standings = standings.filter_map(|service| Some((Standing::of(s, service, h)?, &service.name)));
+    let standings = standings.filter_map(|service| Some((Standing::of(s, service, h)?, service)));
     // Health check errors are omitted here because they are shown above the table.
-    let describe = |(standing, names): (Standing, Vec<&String>)| {
+    let describe = |(standing, services): (Standing, Vec<&Service>)| {
         let class = if standing.check == Some(CheckState::Failing) { r#" class="bad""# } else { "" };
-        let share = if standing.percent > 0 { format!(", {} %", standing.percent) } else { String::new() };
-        let remark = standing.remark.as_ref().map(|remark| format!("; {remark}")).unwrap_or_default();
-        let text =
-            format!("{}: {}{share}, {}{remark}", join_abbreviated(&names), standing.role, standing.health());
+        let names = join_abbreviated(&services.iter().map(|service| &service.name).collect::<Vec<_>>());
+        let text = format!("{names}: {}", standing.describe(&overview::packet_rate(&[h], &services)));
         format!("<span{class}>{}</span>", Text(text))
     };
     let services: Vec<String> = overview::group_by(standings).into_iter().map(describe).collect();
     format!(
-        r#"<tr class="{}"><th scope="row"><i class="c{}"></i>{}<td>{mark} {}<td>{heard}<td><meter max="100" value="{share:.1}">{share:.0} %</meter> {share:.1} %<td>{}
+        r#"<tr class="{}"><th scope="row"><i class="c{}"></i>{}<td>{mark} {}<td>{heard}<td><meter max="100" value="{share:.1}">{share:.0} %</meter> {share:.1} %<td class="rate">{rate}<td>{}
 "#,
         h.state,
         i % COLOURS,
@@ -339,6 +329,22 @@ mod tests {
         );
         assert!(!page.contains("<script>") && !page.contains("alert('"), "{page}");
         assert!(page.contains("&lt;script&gt;alert(&#39;1&#39;)&lt;/script&gt;&quot;&amp;"));
+    }
+
+    #[test]
+    fn levels_look_different_and_an_outage_has_no_healthy_colour() {
+        let mut status = example();
+        assert!(html(&status, None, &[]).contains(r#"<main class="ok">"#));
+        status.warnings.push(Warning::example("a fault", "a fix"));
+        assert!(html(&status, None, &[]).contains(r#"<main class="warning">"#));
+        for standing in status.hosts.iter_mut().flat_map(|host| host.services.values_mut()) {
+            (standing.healthy, standing.check) = (false, Some(CheckState::Failing));
+        }
+        let page = html(&status, None, &[]);
+        assert!(
+            page.contains(r#"<main class="critical">"#) && !page.contains(r#"<circle class="c"#),
+            "{page}"
+        );
     }
 
     #[test]
