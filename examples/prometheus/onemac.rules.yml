@@ -48,7 +48,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "No host in {{ $labels.cluster }} is serving {{ $labels.service }}"
-          description: "The service is down for all clients. `onemac status` on any host shows the reason for each host."
+          description: "The service is down for all clients. `onemac status` on any host shows the reason for each host. See `onemac explain service-unserved`."
 
       - alert: OnemacSlicesWithoutOwner
         expr: |
@@ -68,13 +68,17 @@ groups:
           summary: "Split brain in {{ $labels.cluster }}: two hosts serve the same clients of {{ $labels.service }}"
           description: "The hosts cannot reach each other, and both sides are serving. Repair the network between their gossip addresses."
 
+      # The second half covers agents up to release 0.4.0, which export no codes.
       - alert: OnemacClientsLoseAnswers
-        expr: max by (cluster, kind) (onemac_faults{urgent="true"}) > 0
+        expr: |
+          max by (cluster, code) (onemac_active_warnings{urgent="true"}) > 0
+          or on (cluster)
+          max by (cluster) (onemac_faults{urgent="true"}) > 0
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "A fault is affecting clients of {{ $labels.cluster }}: {{ $labels.kind }}"
-          description: "Clients get no response or a wrong one. `onemac status` on the hosts shows the fault and how to fix it."
+          summary: "A fault is affecting clients of {{ $labels.cluster }}{{ with $labels.code }}: {{ . }}{{ end }}"
+          description: "Clients get no response or a wrong one. `onemac status` on the hosts shows the fault and how to fix it.{{ with $labels.code }} See `onemac explain {{ . }}`.{{ end }}"
 
       - alert: OnemacHostGone
         expr: max by (cluster, host) (onemac_host_alive) == 0
@@ -82,20 +86,35 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "All other hosts report that {{ $labels.host }} is down"
+          description: "See `onemac explain host-down`."
+
+      # Clients have moved, and a host or a server has failed. A drain or an orderly stop alone does not count.
+      - alert: OnemacFailover
+        expr: |
+          sum by (cluster) (increase(onemac_slices_acquired_total[5m])) > 0
+          and on (cluster) (
+            increase(onemac_hosts_gone_total[5m]) > 0
+            or max_over_time(onemac_host_blind[5m]) > 0
+            or max_over_time(onemac_active_warnings{code=~"service-unhealthy|host-cannot-receive|host-slow"}[5m]) > 0
+          )
+        labels: { severity: warning }
+        annotations:
+          summary: "A failover happened in {{ $labels.cluster }} within the last five minutes"
+          description: "`onemac events` shows which host or service failed, and where its clients went."
 
       - alert: OnemacDisagreement
         expr: onemac_view_disagreement_seconds > 10
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} disagrees with the other hosts about cluster membership"
-          description: "Failover is delayed until the hosts agree. Compare the output of `onemac status` on each host."
+          description: "Failover is delayed until the hosts agree. Compare the output of `onemac status` on each host. See `onemac explain no-agreement`."
 
       - alert: OnemacLeaseLapsed
         expr: increase(onemac_lease_lapses_total[10m]) > 0
         labels: { severity: warning }
         annotations:
           summary: "The lease of {{ $labels.instance }} expired, so the host stopped serving for a moment"
-          description: "The host stalled or could not reach its peers. Check its log and `onemac events`."
+          description: "The host stalled or could not reach its peers. Check its log and `onemac events`. See `onemac explain lease-expired`."
 
       - alert: OnemacServiceIll
         expr: |
@@ -106,7 +125,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Service {{ $labels.service }} is unhealthy on {{ $labels.host }}"
-          description: "Its health check is failing. `onemac status` on that host shows the error."
+          description: "Its health check is failing. `onemac status` on that host shows the error. See `onemac explain service-unhealthy`."
 
       - alert: OnemacConntrackFull
         expr: onemac_conntrack_entries / onemac_conntrack_entries_limit > 0.9
@@ -114,12 +133,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The conntrack table on {{ $labels.instance }} is more than 90% full"
-          description: "New connections are dropped once it is full. Raise net.netfilter.nf_conntrack_max."
+          description: "New connections are dropped once it is full. Raise net.netfilter.nf_conntrack_max. See `onemac explain conntrack-full`."
 
       - alert: OnemacWarnings
-        expr: onemac_warnings > 0
+        expr: onemac_active_warnings > 0 or on (cluster, instance) onemac_warnings > 0
         for: 10m
         labels: { severity: info }
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value }} warnings"
-          description: "`onemac status` lists them and says how to fix each one."
+          summary: "{{ $labels.instance }} has {{ with $labels.code }}the warning {{ . }}{{ else }}{{ $value }} warnings{{ end }}"
+          description: "`onemac status` lists the warnings and says how to fix each one."

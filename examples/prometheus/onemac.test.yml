@@ -37,6 +37,7 @@ tests:
           - exp_labels: { severity: warning, cluster: ns-ams, host: ns2 }
             exp_annotations:
               summary: "All other hosts report that ns2 is down"
+              description: "See `onemac explain host-down`."
       - eval_time: 3m
         alertname: OnemacSlicesWithoutOwner
       - eval_time: 3m
@@ -84,16 +85,16 @@ tests:
           - exp_labels: { severity: critical, cluster: ns-ams, service: dns }
             exp_annotations:
               summary: "No host in ns-ams is serving dns"
-              description: "The service is down for all clients. `onemac status` on any host shows the reason for each host."
+              description: "The service is down for all clients. `onemac status` on any host shows the reason for each host. See `onemac explain service-unserved`."
       - eval_time: 2m
         alertname: OnemacLeaseLapsed
         exp_alerts:
           - exp_labels: { severity: warning, cluster: ns-ams, instance: ns1 }
             exp_annotations:
               summary: "The lease of ns1 expired, so the host stopped serving for a moment"
-              description: "The host stalled or could not reach its peers. Check its log and `onemac events`."
+              description: "The host stalled or could not reach its peers. Check its log and `onemac events`. See `onemac explain lease-expired`."
 
-  - name: another machine uses the VIP
+  - name: an agent that exports no codes has a fault
     interval: 15s
     input_series:
       - series: 'onemac_faults{cluster="ns-ams", instance="ns1", kind="shared address taken", urgent="true"}'
@@ -108,9 +109,9 @@ tests:
       - eval_time: 2m
         alertname: OnemacClientsLoseAnswers
         exp_alerts:
-          - exp_labels: { severity: critical, cluster: ns-ams, kind: shared address taken }
+          - exp_labels: { severity: critical, cluster: ns-ams }
             exp_annotations:
-              summary: "A fault is affecting clients of ns-ams: shared address taken"
+              summary: "A fault is affecting clients of ns-ams"
               description: "Clients get no response or a wrong one. `onemac status` on the hosts shows the fault and how to fix it."
       - eval_time: 11m
         alertname: OnemacWarnings
@@ -118,7 +119,7 @@ tests:
           - exp_labels: { severity: info, cluster: ns-ams, instance: ns1 }
             exp_annotations:
               summary: "ns1 has 2 warnings"
-              description: "`onemac status` lists them and says how to fix each one."
+              description: "`onemac status` lists the warnings and says how to fix each one."
 
   - name: hosts disagree, a service is unhealthy, and conntrack is nearly full
     interval: 15s
@@ -142,7 +143,7 @@ tests:
           - exp_labels: { severity: warning, cluster: ns-ams, instance: ns1 }
             exp_annotations:
               summary: "ns1 disagrees with the other hosts about cluster membership"
-              description: "Failover is delayed until the hosts agree. Compare the output of `onemac status` on each host."
+              description: "Failover is delayed until the hosts agree. Compare the output of `onemac status` on each host. See `onemac explain no-agreement`."
       - eval_time: 2m
         alertname: OnemacSlicesWithoutOwner
         exp_alerts:
@@ -156,14 +157,14 @@ tests:
           - exp_labels: { severity: warning, cluster: ns-ams, host: ns2, service: dns }
             exp_annotations:
               summary: "Service dns is unhealthy on ns2"
-              description: "Its health check is failing. `onemac status` on that host shows the error."
+              description: "Its health check is failing. `onemac status` on that host shows the error. See `onemac explain service-unhealthy`."
       - eval_time: 2m
         alertname: OnemacConntrackFull
         exp_alerts:
           - exp_labels: { severity: critical, cluster: ns-ams, instance: ns1 }
             exp_annotations:
               summary: "The conntrack table on ns1 is more than 90% full"
-              description: "New connections are dropped once it is full. Raise net.netfilter.nf_conntrack_max."
+              description: "New connections are dropped once it is full. Raise net.netfilter.nf_conntrack_max. See `onemac explain conntrack-full`."
 
   - name: total outage of the only cluster
     interval: 1m
@@ -307,3 +308,60 @@ tests:
       - expr: count_over_time(ALERTS{alertstate="firing", severity="critical"}[10m])
         eval_time: 10m
         exp_samples: []
+
+  - name: the server has failed on every host
+    interval: 1m
+    input_series:
+      - series: 'onemac_faults{cluster="ns-ams", instance="ns1", kind="ill", urgent="true"}'
+        values: "2x12"
+      - series: 'onemac_active_warnings{cluster="ns-ams", instance="ns1", code="service-unhealthy", urgent="true"}'
+        values: "2x12"
+      - series: 'onemac_warnings{cluster="ns-ams", instance="ns1"}'
+        values: "2x12"
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: OnemacClientsLoseAnswers
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: ns-ams, code: service-unhealthy }
+            exp_annotations:
+              summary: "A fault is affecting clients of ns-ams: service-unhealthy"
+              description: "Clients get no response or a wrong one. `onemac status` on the hosts shows the fault and how to fix it. See `onemac explain service-unhealthy`."
+      - eval_time: 11m
+        alertname: OnemacWarnings
+        exp_alerts:
+          - exp_labels: { severity: info, cluster: ns-ams, instance: ns1, code: service-unhealthy, urgent: "true" }
+            exp_annotations:
+              summary: "ns1 has the warning service-unhealthy"
+              description: "`onemac status` lists the warnings and says how to fix each one."
+
+  - name: only failures that move clients are failovers
+    interval: 1m
+    input_series:
+      - series: 'onemac_slices_acquired_total{cluster="power-cut", instance="ns1"}'
+        values: "512 512 1024x10"
+      - series: 'onemac_slices_acquired_total{cluster="dead-server", instance="ns1"}'
+        values: "512 512 1024x10"
+      - series: 'onemac_slices_acquired_total{cluster="drain", instance="ns1"}'
+        values: "512 512 1024x10"
+      - series: 'onemac_slices_acquired_total{cluster="dead-standby", instance="ns1"}'
+        values: "1024x12"
+      - series: 'onemac_hosts_gone_total{cluster="power-cut", instance="ns1"}'
+        values: "0 0 1x10"
+      - series: 'onemac_hosts_gone_total{cluster="dead-standby", instance="ns1"}'
+        values: "0 0 1x10"
+      - series: 'onemac_active_warnings{cluster="dead-server", instance="ns1", code="service-unhealthy", urgent="false"}'
+        values: "_ _ 1x10"
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: OnemacFailover
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: power-cut }
+            exp_annotations:
+              summary: "A failover happened in power-cut within the last five minutes"
+              description: "`onemac events` shows which host or service failed, and where its clients went."
+          - exp_labels: { severity: warning, cluster: dead-server }
+            exp_annotations:
+              summary: "A failover happened in dead-server within the last five minutes"
+              description: "`onemac events` shows which host or service failed, and where its clients went."
+      - eval_time: 8m
+        alertname: OnemacFailover

@@ -15,7 +15,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-use crate::observe::status::{Backend, ServiceMode, State, Status, Traffic};
+use crate::observe::status::{Backend, ServiceMode, State, Status, Traffic, Warning};
 
 /// Media type of [`text()`].
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -131,11 +131,10 @@ const METRICS: &[Metric] = &[
     metric("onemac_conntrack_entries_limit", "Maximum number of conntrack entries", |s| some(s.conntrack, |c| Some(([], c.max as f64)))),
     metric("onemac_warnings", "Number of active warnings in `onemac status`", |s| plain(s.warnings.len() as u64)),
     metric("onemac_faults", "Number of active warnings by kind; `urgent` is true if clients are affected", |s| {
-        let mut kinds: BTreeMap<(&str, bool), u32> = BTreeMap::new();
-        for it in &s.warnings {
-            *kinds.entry((if it.kind.is_empty() { "other" } else { &it.kind }, it.urgent)).or_default() += 1;
-        }
-        each(kinds, |((kind, urgent), n)| ([("kind", kind.to_owned()), ("urgent", urgent.to_string())], f64::from(n)))
+        count_warnings(s, "kind", |it| &it.kind)
+    }),
+    metric("onemac_active_warnings", "Number of active warnings by the code that `onemac explain` describes; `urgent` is true if clients are affected", |s| {
+        count_warnings(s, "code", |it| &it.code)
     }),
     metric("onemac_events_delivered_total", "Number of events delivered to the `on_event` command", |s| plain(s.counters.events_delivered)),
     metric("onemac_events_undelivered_total", "Number of events that could not be delivered to the `on_event` command", |s| plain(s.counters.events_undelivered)),
@@ -175,6 +174,17 @@ fn some<T, const N: usize>(
 /// Returns any number of samples per item.
 fn all<T>(items: impl IntoIterator<Item = T>, samples: impl Fn(T) -> Samples) -> Samples {
     items.into_iter().flat_map(samples).collect()
+}
+
+/// Counts the warnings by urgency and one other label.
+fn count_warnings(status: &Status, label: &'static str, value: fn(&Warning) -> &str) -> Samples {
+    let mut counts: BTreeMap<(&str, bool), u32> = BTreeMap::new();
+    for it in &status.warnings {
+        *counts.entry((if value(it).is_empty() { "other" } else { value(it) }, it.urgent)).or_default() += 1;
+    }
+    each(counts, |((value, urgent), n)| {
+        ([(label, value.to_owned()), ("urgent", urgent.to_string())], f64::from(n))
+    })
 }
 
 /// Returns one sample per real server, skipping servers that have no value.
@@ -287,6 +297,7 @@ fn write(sample: MetricEncoder<'_>, kind: MetricType, value: f64) -> Result<(), 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::observe::conditions::Code;
     use crate::observe::status::example;
 
     #[test]
@@ -302,17 +313,32 @@ mod tests {
     }
 
     #[test]
+    fn example_alerts_name_known_codes() {
+        let rules = include_str!("../../../examples/prometheus/onemac.rules.yml");
+        let named = rules.split("`onemac explain ").skip(1).filter_map(|rest| rest.split('`').next());
+        let codes: Vec<&str> = named.filter(|code| !code.starts_with("{{")).collect();
+        assert!(codes.len() > 5 && codes.iter().all(|code| Code::find(code).is_some()), "{codes:?}");
+    }
+
+    #[test]
     fn counter_names_are_consistent_and_labels_are_escaped() {
         let mut status = example();
         status.counters.leases_expired = 3;
         let packets = crate::observe::status::Packets { accepted: 5, rejected: 15, relayed: 0 };
         status.counters.packets = Some([("dns".into(), packets)].into());
         status.hosts[0].name = "a\"b".into();
+        status.warnings.push(Warning {
+            code: "host-down".into(),
+            kind: "gone".into(),
+            ..Warning::example("", "")
+        });
         let text = text(Arc::new(status)).unwrap();
         for line in [
             "# HELP onemac_lease_lapses_total Number of times the lease expired while the agent was running",
             "# TYPE onemac_lease_lapses_total counter",
             "# TYPE onemac_host_alive gauge",
+            "onemac_faults{cluster=\"c\",kind=\"gone\",urgent=\"false\"} 1.0",
+            "onemac_active_warnings{cluster=\"c\",code=\"host-down\",urgent=\"false\"} 1.0",
             "onemac_host_alive{cluster=\"c\",host=\"a\\\"b\"} 1.0",
             "onemac_slices{cluster=\"c\",service=\"dns\",state=\"accepted\"} 512.0",
             "onemac_packets_total{cluster=\"c\",service=\"dns\",outcome=\"rejected\"} 15.0",

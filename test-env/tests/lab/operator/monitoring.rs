@@ -1,7 +1,8 @@
 //! Tests what the status tells an unprivileged user, and what it says about traffic and changes to the cluster.
 
 use std::fs::{self, Permissions};
-use std::net::UdpSocket;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use onemac_test_env::dns::Prober;
 use onemac_test_env::{Host, Lab, Plan};
 use serde_json::Value;
 
-use super::{ensure_output, row, wait_for};
+use super::{PATIENCE, ensure_output, row, wait_for};
 
 /// Runs a command as the user nobody, and returns its exit code and output.
 fn as_nobody(host: &Host, arguments: &[&str]) -> Result<(Option<i32>, String)> {
@@ -156,4 +157,46 @@ fn every_host_shows_where_the_traffic_of_one_client_goes() -> Result<()> {
     wait_for(&lab, "the host to be down", || Ok(row(&idle.status()?, &busy.name())?["state"] == "gone"))?;
     ensure!(rate(idle, busy)?.is_none(), "a host that is down still has traffic");
     Ok(())
+}
+
+/// Plays a mail server for one connection, and returns what the client has sent.
+fn receive_mail(mut stream: &TcpStream) -> Result<String> {
+    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.write_all(b"220 ready\r\n")?;
+    let (mut received, mut is_in_body) = (String::new(), false);
+    for line in BufReader::new(stream).lines() {
+        let line = line?;
+        received += &format!("{line}\n");
+        let reply = match line.to_lowercase().as_str() {
+            "." => "250 queued",
+            _ if is_in_body => continue,
+            "data" => "354 go on",
+            "quit" => "221 bye",
+            _ => "250 ok",
+        };
+        is_in_body = reply.starts_with("354");
+        write!(stream, "{reply}\r\n")?;
+    }
+    Ok(received)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn example_command_mails_a_failure() -> Result<()> {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/mail-events.py");
+    let mut plan = Plan::hosts(1).lease("3s");
+    plan.config.more = format!(
+        "on_event: ['{script}', '127.0.0.1:25', onemac@example.org, ops@example.org]\n\
+         services: [{{ name: web, ports: [5], check: {{ type: tcp }} }}]\n"
+    );
+    let lab = Lab::build(&plan)?;
+    let server = lab.host(1).netns().within(|| Ok(TcpListener::bind("127.0.0.1:25")?))?;
+    server.set_nonblocking(true)?;
+    lab.start_agents()?;
+    wait_for(&lab, "a mail about the failed check", || {
+        let mail = receive_mail(&server.accept()?.0)?;
+        Ok(["<ops@example.org>", "Subject: [onemac lab] h1: ", "unhealthy"]
+            .iter()
+            .all(|it| mail.contains(it)))
+    })
 }
