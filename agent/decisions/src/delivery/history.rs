@@ -201,9 +201,10 @@ impl ProbeHistory {
         self.together.get(version).newest.unwrap_or_default().max(self.since)
     }
 
-    /// Returns how long all probes may be missing before it counts as a fault.
+    /// Returns how long all probes may be missing before it counts as a fault. Hosts that started together send their probes
+    /// together, so a short interruption can cost a whole round.
     pub fn silence_timeout(&self) -> Duration {
-        self.lease.max(SILENCE).max(self.interval * 5 / 4)
+        self.lease.max(SILENCE).max(self.interval * 9 / 4)
     }
 
     /// Returns whether all, or almost all, probes of an IP version are missing.

@@ -261,6 +261,10 @@ fn isolated_host_with_two_live_peers_ends_incarnation() {
         let mut node = host(&["a", "c"]);
         node.isolation.last_frame = NOW - ms(*ears);
         peer(&mut node, "a").back = NOW - ms(*back);
+        // With more recent acknowledgements, the host would only promise not to take over.
+        for name in ["a", "c"] {
+            peer(&mut node, name).basis = Some(NOW - ms(801));
+        }
         change(&mut node);
         assert_eq!((node.update_isolation(NOW), node.incarnation() > 7), (*ends, *ends));
         // A joining host also reports that it is isolated.
