@@ -79,7 +79,7 @@ fn receive_failure_affects_only_the_faulty_host() {
 /// The host's configuration prevents it from serving, so it stays in the joining state. It then stops receiving
 /// anything.
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn receive_failure_on_joining_host_causes_no_disruption() {
     for (policy, ms) in BOTH.into_iter().flat_map(|policy| [600, 830, 860, 2000].map(|ms| (policy, ms))) {
         let plan = [
@@ -189,7 +189,7 @@ fn graceful_leave_does_not_disrupt_peers() {
 }
 
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn drains_and_weight_changes_cause_no_disruption() {
     let command = |ms, host, command| at(ms, Fault::Command { host, command });
     let plan = [
@@ -352,7 +352,7 @@ fn leases_survive_delayed_last_report_from_failed_host() {
 
 /// A host is absent for various durations and reasons. Neither its absence nor its return affects the others.
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn returning_host_causes_no_disruption() {
     type Away = fn(u64) -> Vec<PlannedFault>;
     let ways: [(&str, Away); 7] = [

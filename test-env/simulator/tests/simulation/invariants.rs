@@ -21,7 +21,7 @@ fn series(seeds: u64) -> Series {
 }
 
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn invariants_hold_in_two_thousand_runs() {
     let summary = run_all(&Series { max_violations: 20, ..series(2000) }, |_| {});
     assert_eq!(summary.violations, []);

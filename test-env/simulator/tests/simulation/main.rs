@@ -9,6 +9,7 @@ mod moves;
 mod mutations;
 mod pairs;
 mod phases;
+mod relay;
 mod scenarios;
 mod successors;
 mod uplink;

@@ -11,7 +11,7 @@ use onemac_sim::summary::{Runs, Series, run_all};
 
 const SEEDS: u64 = 2000;
 
-/// Rules that are covered by scenarios.rs, the successor tests, the explorer's tests or the core's own tests.
+/// Rules that other simulator tests, the explorer's tests or the core's `mutation` tests disable.
 const TESTED_ELSEWHERE: [&str; 15] = [
     "taken-back",
     "guards",
@@ -107,7 +107,7 @@ fn scenarios_detect_disabled_rules() {
 }
 
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn random_runs_detect_remaining_disabled_rules() {
     assert_detected(|rule| scenario(rule).is_none() && !TESTED_ELSEWHERE.contains(&rule));
 }

@@ -126,7 +126,7 @@ fn lossy_host_yields_behind_any_router_even_if_it_was_serving_alone() {
 
 /// Random loss can spare four probes in a row, so no bound holds for every run, and the host may return for a moment.
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn host_that_loses_most_outgoing_frames_usually_stays_out_after_five_seconds() {
     let into = Impairment::default();
     let is_spared = |world: &World| owned(world)[1..].iter().sum::<u32>() == 16;

@@ -106,7 +106,7 @@ fn lease_without_quorum_acquires_no_slices() {
 /// The agents are paused briefly just before the partition. They do not notice one heartbeat of that pause, so each
 /// side starts serving that much earlier.
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn partition_is_recognised_after_agent_pause() {
     let stop = |host| at(3970, Fault::Pause { host, ms: 300, kernel_continues: host == 0 });
     let parted = [at(4000, cut(&[0, 3], &[1, 2], 2100)), at(4000, cut(&[1, 2], &[0, 3], 2100))];
@@ -117,7 +117,7 @@ fn partition_is_recognised_after_agent_pause() {
 /// Host ns2 is cut off, so its lease excludes the silent hosts. It then hears them again, but they do not hear it and
 /// take over. Its lease now has to be shortened, but its kernel is hung.
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn partitioned_host_with_hung_kernel_may_serve_until_lease_expires() {
     let cuts = [at(4000, cut(&[0, 1], &[2], 640)), at(4170, cut(&[2], &[0, 1], 2500))];
     let hangs = |ms| [&cuts[..], &[at(ms, Fault::KernelStuck { host: 2, ms: 1300 })]].concat();
@@ -132,7 +132,7 @@ fn partitioned_host_with_hung_kernel_may_serve_until_lease_expires() {
 /// resumes the incarnation. The new agent still hears no peers, and takes over when the previous one would have. The
 /// others can hear it, and their leases expire based on the previous agent's acknowledgements.
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn resumed_isolated_agent_takes_over_after_peer_leases_expire() {
     let plan = [
         at(4000, cut(&[0, 1], &[2], 3000)),
@@ -147,7 +147,7 @@ fn resumed_isolated_agent_takes_over_after_peer_leases_expire() {
 /// then stops hearing it. When ns3 hears ns1 again, the acknowledgement is older than a lease. Host ns1 must be treated
 /// as about to take over, and not as a joining host that still has to listen.
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn handles_acknowledgement_older_than_the_lease() {
     let late = Fault::Link { from: bits(&[3]), to: bits(&[0, 1, 2]), loss: 100, late_ms: 1000, ms: 6916 };
     let plan =
@@ -209,7 +209,7 @@ fn crash_after_reload_keeps_peers_in_view() {
 
 /// At startup and after a failure, every host sends reports to every other host at the same time.
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn cluster_of_256_hosts_fails_over_within_three_seconds() {
     let config =
         Config { hosts: 256, slices: 256, reads_every_ms: 5, probes: false, ..config(256, Partition::Serve) };
@@ -262,7 +262,7 @@ fn withholds_vote_while_an_unlisted_host_serves() {
 
 /// ns2 restarts while its reports take a whole lease to reach ns0, and half of them are lost.
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn restart_behind_a_slow_and_lossy_link_causes_no_duplicate_ownership() {
     let link =
         |from, to, loss, late_ms, ms| Fault::Link { from: bits(from), to: bits(to), loss, late_ms, ms };

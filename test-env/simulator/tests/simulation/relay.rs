@@ -3,7 +3,7 @@
 use onemac_sim::relay::{Mutation, run};
 
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn invariants_hold_with_two_and_four_hosts() {
     let violation = |seed| Some((seed, run(seed, None, None, false).1?));
     let violations: Vec<_> = (0..1000).filter_map(violation).collect();

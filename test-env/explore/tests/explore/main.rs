@@ -1,6 +1,8 @@
 //! Small exhaustive searches, and checks that disabling a protocol rule is detected. `test-env/explore-all` runs larger
 //! searches.
 
+mod timelines;
+
 use onemac_core::node::{Mutation, Partition};
 use onemac_explore::config::{Config, Schedule};
 use onemac_explore::invariants::Invariant;
@@ -57,7 +59,7 @@ fn invariants_hold_with_delayed_reports_and_changes() {
 }
 
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn invariants_hold_with_any_single_fault() {
     assert_invariants_hold(&config(1, &FaultKind::all(2), false));
 }
@@ -68,7 +70,7 @@ fn invariants_hold_with_two_report_or_kernel_faults() {
 }
 
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn handover_survives_lost_report_or_rejected_change() {
     assert_invariants_hold(&config(1, &[FaultKind::Loss, FaultKind::Rejection], true));
 }
@@ -110,7 +112,7 @@ fn detects_lease_renewal_without_acknowledgements() {
 }
 
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn three_hosts_survive_any_single_fault() {
     assert_invariants_hold(&three_hosts(Schedule::Fixed, &FaultKind::all(3)));
 }
@@ -122,7 +124,7 @@ fn three_hosts_with_majority_policy_survive_partition() {
 }
 
 #[test]
-#[ignore = "slow; test-env/test runs it"]
+#[ignore = "slow; test-env/test --all runs it"]
 fn three_hosts_hand_over_in_every_order_of_reads() {
     assert_invariants_hold(&Config { hosts: 3, schedule: Schedule::Reads, ..config(0, &[], true) });
 }
