@@ -7,9 +7,6 @@ use crate::delivery::{IpVersion, PerVersion};
 /// Whether a machine outside the cluster answers a host's probes. `None` means that this is unknown.
 pub type Answered = PerVersion<Option<bool>>;
 
-/// The first protocol version whose hosts send a [`Grade`] and rank each other by it.
-pub const GRADED_PROTOCOL: u8 = 10;
-
 /// The state of a host's own router probes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeState {

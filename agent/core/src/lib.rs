@@ -13,6 +13,7 @@
 
 extern crate alloc;
 
+pub mod compat;
 pub mod connection_lists;
 pub mod delivery;
 mod eligibility;

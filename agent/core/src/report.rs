@@ -10,8 +10,10 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+use crate::compat::OLDEST_PROTOCOL;
 use crate::delivery::{Delivery, PerVersion};
 use crate::generation::Generation;
+use crate::grade::Grade;
 use crate::probe_results::ProbeResults;
 use crate::slices::SliceSet;
 use crate::view::{ConfigId, ViewId};
@@ -164,54 +166,44 @@ impl Report {
     }
 }
 
-/// The protocol version of the release whose reports had no additional fields.
-const BASE_PROTOCOL_VERSION: u8 = 7;
-
 /// The protocol version that this binary implements.
 pub const PROTOCOL_VERSION: u8 = 11;
 
-/// Additional report fields that hosts with protocol version 7 do not know. A rule that depends on one of them only
-/// applies to peers that support version 8 ([`crate::node::Node::protocol_version`]).
-///
-/// This type is stored in recordings, so it cannot be extended. Newer fields are in [`Extras`].
+/// A fault that affects clients. Only operators see it, so the core does not decode it. Each is encoded separately, so that one from
+/// a later release does not hide the others.
+pub type EncodedFault = Vec<u8>;
+
+/// The part of a report that describes the host itself, rather than its slices. It rarely changes, and is passed in only when it does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReportExtension {
-    /// The latest protocol version that the host supports.
-    #[serde(rename = "speaks")]
-    pub protocol_version: u8,
+pub struct Details {
+    /// The host's protocol version, which determines its [capabilities](crate::compat::Capability).
+    pub protocol: u8,
     /// A short digest of each key in the host's active config.
-    pub keys: Vec<u32>,
-    /// The host's probe results for the service network.
-    #[serde(rename = "findings")]
-    pub probe_results: ProbeResults,
-}
-
-impl ReportExtension {
-    /// Returns the values assumed for a host with protocol version 7, which sends no additional fields.
-    pub const fn empty() -> Self {
-        ReportExtension {
-            protocol_version: BASE_PROTOCOL_VERSION,
-            keys: Vec::new(),
-            probe_results: ProbeResults::empty(),
-        }
-    }
-}
-
-impl Default for ReportExtension {
-    fn default() -> Self {
-        ReportExtension::empty()
-    }
-}
-
-/// Fields that hosts with protocol version 9 send after [`ReportExtension`]. Older hosts ignore them and do not send them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Extras {
-    /// The generation of the active config, if known.
+    pub config_keys: Vec<u32>,
+    /// The generation of that config, if known.
     pub generation: Option<Generation>,
-    /// Whether the host's router probes fail. Hosts with protocol version 10 read the [`Grade`](crate::grade::Grade) instead.
-    pub self_check_failed: bool,
-    /// Set only by hosts with protocol version 9, and no longer read.
-    pub router_is_rate_limited: PerVersion<bool>,
+    /// The host's probe results for the service network.
+    pub probe_results: ProbeResults,
+    /// How well the host is connected.
+    pub grade: Grade,
+    /// The faults that affect the host's clients.
+    pub faults: Vec<EncodedFault>,
+}
+
+impl Details {
+    /// What is assumed of a host that has sent no details. It has no capabilities.
+    pub const UNKNOWN: Details = Details {
+        protocol: OLDEST_PROTOCOL,
+        config_keys: Vec::new(),
+        generation: None,
+        probe_results: ProbeResults::empty(),
+        grade: Grade {
+            probes: PerVersion { v4: None, v6: None },
+            is_held_down: false,
+            serves_some_clients: false,
+        },
+        faults: Vec::new(),
+    };
 }
 
 /// A report as stored by its receiver.

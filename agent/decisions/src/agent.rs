@@ -8,9 +8,10 @@ use std::mem::take;
 use std::ops::Deref;
 use std::time::Duration;
 
-use onemac_core::grade::{GRADED_PROTOCOL, ProbeState};
+use onemac_core::compat::Capability;
+use onemac_core::grade::ProbeState;
 use onemac_core::node::{Action, Event, Input, LARGE_CLUSTER, Node, Sources};
-use onemac_core::report::{Extras, HostState, PROTOCOL_VERSION, Report, ReportExtension, ServingRole};
+use onemac_core::report::{Details, EncodedFault, HostState, PROTOCOL_VERSION, Report, ServingRole};
 use onemac_core::time::Time;
 
 pub use self::requests::Requester;
@@ -18,8 +19,7 @@ use self::requests::Requests;
 use crate::commands::{AdminCommand, Edit};
 use crate::configs::Configs;
 use crate::core_config;
-use crate::exchange::{Additions, Exchange, Outgoing, RunId, Unicast, Via};
-use crate::faults::Faults;
+use crate::exchange::{Exchange, Outgoing, RunId, Unicast, Via};
 use crate::frames::Frames;
 use crate::health::HealthTracker;
 use crate::message::{Message, VERSION};
@@ -77,8 +77,8 @@ pub struct Agent {
     pub healths: HealthTracker,
     /// State of the router probes.
     pub reachability: Reachability,
-    /// The faults that hosts report to each other.
-    pub faults: Faults,
+    /// The faults that affect this host's clients, which are sent with its next report.
+    pub faults: Vec<EncodedFault>,
     /// The services that this host and another were found to be serving at the same time.
     pub(crate) split_brains: SplitBrains,
     /// When this agent started.
@@ -124,7 +124,7 @@ impl Agent {
             exchange,
             configs,
             healths: HealthTracker::default(),
-            faults: Faults::default(),
+            faults: Vec::new(),
             split_brains: SplitBrains::default(),
             started: now,
             last_agreed: now,
@@ -238,27 +238,15 @@ impl Agent {
             let host = message.host();
             let is_member = self.configs.is_known_host(host);
             // The first digest is that of the cluster name.
-            let is_ours = |(more, ..): &Additions| {
-                is_member || more.keys.first() == self.configs.active_with_digests().keys.first()
+            let is_ours = |it: &Details| {
+                is_member || it.config_keys.first() == self.configs.active_with_digests().keys.first()
             };
-            if let Some((mut more, extras, faults, grade)) =
-                received.additions.filter(is_ours).filter(|_| self.protocol > VERSION)
-            {
-                if self.protocol < PROTOCOL_VERSION {
-                    more.protocol_version = more.protocol_version.min(self.protocol);
-                }
-                self.handle(now, Input::ReportExtension { host: host.into(), more });
-                self.faults.record(host, faults);
-                if extras != self.extras_of(host) {
-                    self.handle(now, Input::Extras { host: host.into(), extras });
-                }
-                if self.protocol_version(host) >= GRADED_PROTOCOL && grade != self.grade_of(host) {
-                    self.handle(now, Input::Grade { host: host.into(), grade });
-                }
+            if let Some(details) = received.details.filter(is_ours) {
+                let details = Box::new(self.emulate(details));
+                self.handle(now, Input::Details { host: host.into(), details });
             }
-            // Accept a host that no local config lists if it supports a later protocol version, because its config may
-            // be newer.
-            if !is_member && self.node.protocol_version(host) <= VERSION {
+            // A host that no local config lists may have a newer config.
+            if !is_member && !self.supports(host, Capability::UnlistedHosts) {
                 if now >= self.ignored_due {
                     self.ignored_due = now + IGNORED_REPORT_INTERVAL;
                     self.outputs.push_back(Output::Ignored(host.into()));
@@ -314,8 +302,8 @@ impl Agent {
         match action {
             _ if action.is_outdated_by_stall() && self.has_stalled(now) => return self.next(now),
             Action::Publish { report, to } => {
-                let more = self.additions();
-                let outgoing = self.exchange.send(now, (&report, &more), &to);
+                let details = self.details();
+                let outgoing = self.exchange.send(now, (&report, &details), &to);
                 return Some(outgoing.map_or(Output::TooLarge, |outgoing| Output::Report(report, outgoing)));
             }
             Action::ConfigApplied(staged) => {
@@ -380,8 +368,7 @@ impl Agent {
     }
 
     fn publish_generation(&mut self, now: Time) {
-        let extras = Extras { generation: self.configs.generation(), ..Extras::default() };
-        self.handle(now, Input::Extras { host: self.configs.me.name.clone(), extras });
+        self.handle(now, Input::Generation(self.configs.generation()));
     }
 
     fn sync_peers(&mut self) {
@@ -402,24 +389,33 @@ impl Agent {
         inputs.into_iter().for_each(|input| self.handle(now, input));
     }
 
-    /// Returns the extension fields for this host's reports.
-    fn additions(&self) -> Additions {
-        if self.protocol == VERSION {
-            return Additions::default();
-        }
-        let extras = Extras {
+    /// Returns the details for this host's reports.
+    fn details(&self) -> Details {
+        let mut details = Details {
+            config_keys: self.configs.active_with_digests().keys.clone(),
             generation: self.configs.generation(),
-            self_check_failed: self.own_grade().has_failed(),
-            ..Extras::default()
+            faults: self.faults.clone(),
+            ..self.node.own_details()
         };
-        let keys = self.configs.active_with_digests().keys.clone();
-        let mut extension =
-            ReportExtension { protocol_version: self.protocol, keys, ..self.node.report_extension() };
-        self.faults.omit_text(&mut extension, || {
-            let peers = self.configs.peers().into_values().filter(|host| self.is_peer_alive(host));
-            let unlisted = self.unlisted_hosts().map(|(host, _)| host.clone());
-            peers.chain(unlisted).map(|host| self.protocol_version(&host)).min()
-        });
-        (extension, extras, self.faults.own.clone(), self.own_grade())
+        if !self.faults.is_empty() && self.peers_decode_faults() {
+            details.probe_results.faults.clear();
+        }
+        self.emulate(details)
+    }
+
+    /// Returns whether no live peer needs this host's faults as text.
+    fn peers_decode_faults(&self) -> bool {
+        let peers = self.configs.peers().into_values().filter(|host| self.is_peer_alive(host));
+        let unlisted = self.unlisted_hosts().map(|(host, _)| host.clone());
+        peers.chain(unlisted).all(|host| self.supports(&host, Capability::EncodedFaults))
+    }
+
+    /// Removes what the emulated release would not send or understand.
+    fn emulate(&self, details: Details) -> Details {
+        match self.protocol {
+            PROTOCOL_VERSION => details,
+            VERSION => Details::UNKNOWN,
+            protocol => details.limited_to(protocol),
+        }
     }
 }

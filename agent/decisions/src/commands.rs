@@ -6,6 +6,7 @@ pub(crate) mod pending;
 use std::fmt;
 
 use onemac_config::{Protocol, Service, Track};
+use onemac_core::compat::Capability;
 use onemac_core::node::{HostStatus, Input, Node};
 use onemac_core::service::Ineligible;
 use onemac_core::time::Time;
@@ -58,9 +59,6 @@ pub enum AdminCommand {
         service: Option<String>,
     },
 }
-
-/// The first protocol version that supports [`AdminCommand::PersistentDrain`].
-const PERSISTENT_DRAIN_PROTOCOL: u8 = 10;
 
 impl fmt::Display for AdminCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -119,7 +117,7 @@ pub(crate) fn target(
         )));
     }
     let is_persistent = matches!(command, AdminCommand::PersistentDrain { .. });
-    if is_persistent && host != me && node.protocol_version(host) < PERSISTENT_DRAIN_PROTOCOL {
+    if is_persistent && host != me && !node.supports(host, Capability::PersistentDrain) {
         return Err(Refusal::Failed(format!(
             "{host} runs an older release, which cannot keep a drain across a reboot, so it was not drained; upgrade it \
              first, or drain it without --persist"

@@ -18,6 +18,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_config::ClusterConfig;
+use onemac_core::compat::Capability;
 use onemac_core::delivery::{Arrival, Delivery, IpVersion, PerVersion};
 use onemac_core::node::{Input, Node};
 use onemac_core::report::Report;
@@ -35,8 +36,6 @@ pub const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// Every Nth probe is padded to the interface's MTU, since replies to clients can be that large. If only large frames
 /// are dropped, this shows up as partial loss ([`Loss`]) rather than as a total failure.
 const LARGE_EVERY: u32 = 4;
-/// The first protocol version whose hosts only count client frames of the IP version whose probes are missing.
-const PER_VERSION_PROTOCOL: u8 = 9;
 
 /// Content of a probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -275,7 +274,7 @@ impl DeliveryMonitor {
     /// version are missing, in either direction, the clients of the other version say nothing about that.
     fn affected_versions(&self, now: Time, node: &Node) -> PerVersion<bool> {
         let peer =
-            self.history.live_hosts().next().filter(|it| node.protocol_version(it) >= PER_VERSION_PROTOCOL);
+            self.history.live_hosts().next().filter(|it| node.supports(it, Capability::DeliveryPerIpVersion));
         let report = peer.and_then(|peer| node.probing_peer(now, peer));
         let [v4, v6] = IpVersion::BOTH.map(|version| {
             let is_missed_by_peer = |it: &Report| it.delivery.missing.values().any(|of| *of.get(version));

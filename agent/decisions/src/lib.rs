@@ -15,7 +15,6 @@ pub mod configs;
 pub mod core_config;
 pub mod delivery;
 pub mod exchange;
-pub mod faults;
 pub mod frames;
 pub mod health;
 pub mod message;

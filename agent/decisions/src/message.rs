@@ -7,7 +7,7 @@ use onemac_core::report::{ReceivedReport, ServingRole, Stamp};
 /// versions never serve at the same time.
 ///
 /// Hosts with this version skip extensions that were added later, up to [`onemac_core::report::PROTOCOL_VERSION`] (see
-/// [`onemac_core::report::ReportExtension`]), so they can serve alongside each other.
+/// [`onemac_core::compat::layout`]), so they can serve alongside each other.
 pub const VERSION: u8 = 7;
 
 /// Maximum size of a message body, in bytes. This exceeds the largest report for the largest possible configuration,

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
+use onemac_core::compat::Capability;
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::node::{Input, LARGE_CLUSTER};
 use onemac_core::probe_results::{Fault, ForeignHost, ProbeResults};
@@ -41,8 +42,6 @@ const ARP_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const FOREIGN_HOST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of VIPs to probe.
 const ADDRESSES_MAX: usize = 8;
-/// Minimum protocol version of hosts that send proofs.
-const MIN_PROOF_PROTOCOL: u8 = 8;
 
 /// An ARP reply or neighbour advertisement for a VIP, sent by another machine.
 #[derive(Clone, Copy, Debug)]
@@ -288,9 +287,8 @@ impl ResolutionMonitor {
     ) -> ProbeResults {
         let (now, agent, config) = (local.now, local.agent, local.config());
         let expects_proofs = !local.is_relay_mode() && !agent.has_only_witnesses();
-        let sends_proofs = |host: &&str| {
-            expects_proofs && *host != local.name() && agent.protocol_version(host) >= MIN_PROOF_PROTOCOL
-        };
+        let sends_proofs =
+            |host: &&str| expects_proofs && *host != local.name() && agent.supports(host, Capability::Proofs);
         let proving: Vec<&str> = serving.iter().copied().filter(sends_proofs).collect();
         self.proofs.expect(now, &proving);
         let mut cannot_send: BTreeMap<String, PerVersion<bool>> = BTreeMap::new();

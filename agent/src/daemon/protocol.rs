@@ -9,7 +9,7 @@ use crate::observe::conditions::Condition;
 /// Returns the protocol versions supported by this host and the other live hosts.
 pub fn protocol(me: &str, node: &Node, status: &Status) -> Protocol {
     let others = status.hosts.iter().filter(|h| h.alive && h.name != me);
-    let versions = others.map(|h: &HostStatus| (h.name.clone(), node.protocol_version(&h.name)));
+    let versions = others.map(|h: &HostStatus| (h.name.clone(), node.details_of(&h.name).protocol));
     let earlier: Vec<(String, u8)> = versions.filter(|(_, version)| *version < PROTOCOL_VERSION).collect();
     let cluster = earlier.iter().map(|(_, version)| *version).min().unwrap_or(PROTOCOL_VERSION);
     Protocol {

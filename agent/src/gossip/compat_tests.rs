@@ -52,6 +52,6 @@ fn verifies_and_decodes_frames_from_first_release() {
         assert!(heard.report.view.is_some());
         assert!(heard.acknowledged.is_some());
         // Reports from 0.1.0 have no extension fields, and the core is notified of that only once.
-        assert_eq!(received.additions.map(|more| more.0.protocol_version), (seq == 12).then_some(7));
+        assert_eq!(received.details.map(|it| it.protocol), (seq == 12).then_some(7));
     }
 }

@@ -8,9 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use super::peer_message::PeerMessage;
 
-/// The first protocol version that supports encrypted messages.
-pub const PROTOCOL: u8 = 9;
-
 /// An encrypted [`PeerMessage`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sealed {

@@ -9,7 +9,7 @@ use onemac_core::grade::Grade;
 use onemac_core::node::{
     Action, Change, Checkpoint, ConnectionTracking, Event, Input, Node, Recipients, StartParams,
 };
-use onemac_core::report::{HostState, ReceivedReport, Report, Stamp};
+use onemac_core::report::{Details, HostState, PROTOCOL_VERSION, ReceivedReport, Report, Stamp};
 use onemac_core::slice_states::{ServiceSlices, SliceStates};
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
@@ -307,10 +307,7 @@ impl Host {
                 node.peer_reports().any(|(last, stamp)| last.host == report.host && stamp >= report.stamp);
             !is_stale && node.grade_of(&report.host) != *grade
         });
-        match is_news {
-            true => self.feed(config, Input::Grade { host: report.host.clone(), grade: *grade }, output),
-            false => Ok(()),
-        }
+        if is_news { self.feed(config, details(&report.host, *grade), output) } else { Ok(()) }
     }
 
     /// Converts a report that has arrived to the form in which the agent receives it.
@@ -364,8 +361,7 @@ impl Host {
             node.disable_rule(rule);
         }
         for link in Link::inbound(self.index, config.hosts) {
-            let (host, more) = (name(link.from).into(), node.report_extension());
-            node.handle(self.now(config), Input::ReportExtension { host, more });
+            node.handle(self.now(config), details(name(link.from), Grade::default()));
         }
         self.last_step_tick = self.tick;
         self.knows_kernel = node.state() != HostState::Joining;
@@ -501,4 +497,10 @@ impl Host {
 fn describe_change(change: &Change) -> String {
     let state = change.slices.get(SERVICE).map(|held| format!("{:?}", held.state(0)));
     state.unwrap_or_else(|| "none".into()).to_lowercase()
+}
+
+/// Returns the input that describes a peer of this release.
+fn details(peer: &str, grade: Grade) -> Input {
+    let details = Box::new(Details { protocol: PROTOCOL_VERSION, grade, ..Details::UNKNOWN });
+    Input::Details { host: peer.into(), details }
 }

@@ -156,7 +156,7 @@ impl Node {
         self.handover.ready.clear();
         self.cluster = staged.cluster.clone();
         // The caller supplies the new config's generation.
-        self.membership.extras.remove(&self.me);
+        self.generation = None;
         self.connections.follow = staged.follow.clone();
         // A new service starts out drained if all services were drained, or if all services whose traffic it takes over
         // were.

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use serde::Serialize;
 
 use super::{Broken, Event, Node};
-use crate::grade::GRADED_PROTOCOL;
+use crate::compat::Capability;
 use crate::ownership::Table;
 use crate::report::{Report, ServingRole, service_slices};
 use crate::service::Mode;
@@ -80,7 +80,7 @@ impl Node {
             same.map(|(name, peer)| (name.clone(), member(&peer.report))).collect();
         members.insert(self.me.clone(), self.as_member());
         self.mark_last_resort(&mut members);
-        if members.keys().all(|host| *host == self.me || self.protocol_version(host) >= GRADED_PROTOCOL) {
+        if members.keys().all(|host| *host == self.me || self.supports(host, Capability::Grades)) {
             members.iter_mut().for_each(|(host, member)| member.set_grade(&self.grade_of(host)));
         }
         if self.agreement.view.as_ref().is_some_and(|v| v.members == members) {

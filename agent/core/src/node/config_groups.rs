@@ -13,16 +13,11 @@ use alloc::vec::Vec;
 use serde::Serialize;
 
 use super::{Event, HoldReason, Node};
+use crate::compat::Capability;
 use crate::generation::Generation;
 use crate::report::{HostState, Report, ServingRole, Stamp};
 use crate::time::Time;
 use crate::view::ConfigId;
-
-/// The first protocol version in which hosts wait for peers that their config does not list.
-const UNLISTED_HOSTS_VERSION: u8 = 8;
-
-/// The first protocol version in which hosts compare config generations.
-const GENERATIONS_VERSION: u8 = 9;
 
 /// Number of heartbeats from a host's first frame until its reports can be decoded. Each side must hear from the other
 /// first.
@@ -52,7 +47,7 @@ impl Node {
             self.membership.unlisted_hosts.get(&report.host).is_none_or(|known| known.stamp < stamp);
         if !is_news
             || report.config == self.cluster.config
-            || self.protocol_version(&report.host) < UNLISTED_HOSTS_VERSION
+            || !self.supports(&report.host, Capability::UnlistedHosts)
         {
             return;
         }
@@ -146,10 +141,9 @@ impl Node {
         let with_us: Vec<&Report> = alive.iter().filter(|r| r.config == ours).copied().collect();
         let (we_serve, our_size) = (self.serves() || serves(&with_us), 1 + with_us.len());
         // All hosts must apply the same rule, or the config groups could end up waiting for each other.
-        let all_compare =
-            alive.iter().all(|report| self.protocol_version(&report.host) >= GENERATIONS_VERSION);
+        let all_compare = alive.iter().all(|report| self.supports(&report.host, Capability::Generations));
         let generation = |group: &[&Report]| self.newest_generation(group.iter().map(|report| &report.host));
-        let our_generation = generation(&with_us).max(self.extras_of(&self.me).generation);
+        let our_generation = generation(&with_us).max(self.generation);
         let all: Vec<Generation> =
             groups.values().map(|group| generation(group)).chain([our_generation]).flatten().collect();
         let is_current = |generation: Option<Generation>| {
@@ -166,13 +160,13 @@ impl Node {
     }
 
     fn newest_generation<'a>(&self, hosts: impl Iterator<Item = &'a String>) -> Option<Generation> {
-        hosts.filter_map(|host| self.extras_of(host).generation).max()
+        hosts.filter_map(|host| self.details_of(host).generation).max()
     }
 
     /// Returns the known generations of the other live hosts, each with whether that host has our config.
     pub fn generations(&self) -> impl Iterator<Item = (Generation, bool)> {
         self.live_reports().filter_map(|report| {
-            Some((self.extras_of(&report.host).generation?, report.config == self.cluster.config))
+            Some((self.details_of(&report.host).generation?, report.config == self.cluster.config))
         })
     }
 

@@ -7,14 +7,18 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::{Checkpoint, ConntrackScan, Event, Staged};
+use crate::compat::layout::{V8Fields, V9Fields};
 use crate::delivery::Delivery;
+use crate::generation::Generation;
 use crate::grade::{Grade, ProbeState};
 use crate::probe_results::ProbeResults;
-use crate::report::{Claims, Extras, ReceivedReport, Report, ReportExtension, ServingRole, Stamp};
+use crate::report::{Claims, Details, ReceivedReport, Report, ServingRole, Stamp};
 use crate::slice_states::SliceStates;
 use crate::time::Time;
 
 /// An input to the state machine. Recordings store the position of a variant, so add new ones at the end.
+///
+/// The retired variants only keep their positions. The core ignores them, and [`crate::compat::recording`] converts those that matter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
     /// Time has passed.
@@ -121,15 +125,8 @@ pub enum Input {
         /// The expiry time, on this host's monotonic clock.
         until: Time,
     },
-    /// Additional fields that another host attaches to its reports. They apply from its next report onwards, and are
-    /// only passed in when they change.
-    #[serde(rename = "More")]
-    ReportExtension {
-        /// The host.
-        host: String,
-        /// The additional fields.
-        more: ReportExtension,
-    },
+    #[doc(hidden)]
+    RetiredV8Fields(String, V8Fields),
     /// This host's probe results for the service network have changed.
     #[serde(rename = "Findings")]
     ProbeResults(Box<ProbeResults>),
@@ -142,18 +139,12 @@ pub enum Input {
         /// The MAC address of the replying machine, if there is one.
         by: Option<[u8; 6]>,
     },
-    /// Occurs only in recordings of earlier releases, and is ignored.
-    #[serde(rename = "Reached")]
-    Reachability(Option<bool>),
-    /// Occurs only in recordings of earlier releases, and is ignored.
-    InboundLoss(bool),
-    /// A host's [`Extras`] have changed. They apply from its next report onwards.
-    Extras {
-        /// The host, which may be this one.
-        host: String,
-        /// The new values.
-        extras: Extras,
-    },
+    #[doc(hidden)]
+    RetiredReachability(Option<bool>),
+    #[doc(hidden)]
+    RetiredInboundLoss(bool),
+    #[doc(hidden)]
+    RetiredV9Fields(String, V9Fields),
     /// The kernel has been set up for the config of an [`Action::ConfigApplied`].
     ConfigInstalled,
     /// A configured host is about to serve with a different secret. It is enough to report this once per
@@ -172,13 +163,8 @@ pub enum Input {
         /// Whether it came from, or through, the machine that this host probes.
         is_from_target: bool,
     },
-    /// A peer's grade has changed. It applies from its next report onwards.
-    Grade {
-        /// The peer.
-        host: String,
-        /// Its grade.
-        grade: Grade,
-    },
+    #[doc(hidden)]
+    RetiredGrade(String, Grade),
     /// Like [`Input::Frame`], for a frame that a switch also sends on a blocked port. It does not end isolation.
     SwitchFrame,
     /// A heartbeat has arrived without the rest of its report. This only shows that the sender is running.
@@ -186,6 +172,15 @@ pub enum Input {
         /// The sender.
         host: String,
     },
+    /// The details in a peer's reports have changed. The report that carried them must follow.
+    Details {
+        /// The peer.
+        host: String,
+        /// The new details.
+        details: Box<Details>,
+    },
+    /// The generation of this host's active config has changed.
+    Generation(Option<Generation>),
 }
 
 /// An action for the caller. Actions must be carried out in the order in which they are returned.

@@ -1,17 +1,19 @@
 //! The lease, which limits how long the kernel may keep accepting traffic without its agent.
 //!
-//! A peer declares us down one expiry period after it last heard from us, or after it started listening, so the lease
-//! must start no later than that. It starts at the time when we published a report that the peer has acknowledged. The
-//! lease is based on the agent's own report, never on the kernel's response.
+//! A report renews the lease in four steps:
 //!
-//! With [`Partition::Serve`], the lease requires acknowledgements from a majority, and from every peer that may take
-//! over without a majority. These are the peers that report having no majority, those that were removed from the
-//! config, and those whose release does not support majorities.
+//! 1. We publish a report, and remember when ([`Lease::published`]).
+//! 2. A peer acknowledges it in a report of its own. The remembered time becomes that peer's [`Peer::basis`].
+//! 3. The peer heard from us no earlier than that, so it cannot declare us down before basis + expiry. A lease that ends at basis +
+//!    lease is therefore safe, and [`Node::renew_lease`] asks the kernel for it.
+//! 4. The kernel confirms the renewal ([`Lease::renewed`]). Only then do we rely on it.
 //!
-//! A host without a majority needs an acknowledgement from every live peer that it has heard from within half a lease. A
-//! peer that has been silent for longer is either down or cut off in both directions. The latter is a network partition,
-//! in which each side serves. A peer that we hear from but that does not acknowledge us may be about to take over, so the
-//! lease expires before it can.
+//! What remains is which peers count. With [`Partition::Serve`], the later of two deadlines applies:
+//!
+//! - The deadline from all peers, except those that have [promised](super::promise) not to take over or have been silent for half a
+//!   lease. A silent peer is down or cut off in both directions, and in such a partition each side serves. A peer that we hear but
+//!   that does not acknowledge us may be about to take over, so the lease expires before it can.
+//! - The deadline from a majority, and from every peer that may take over without one.
 //!
 //! With [`Partition::Majority`], the lease requires acknowledgements from enough hosts to serve without the others, and
 //! no peer is excluded for being silent.
@@ -24,6 +26,7 @@ use serde::Serialize;
 
 use super::membership::Peer;
 use super::{Action, Broken, Node, Partition};
+use crate::compat::Capability;
 use crate::report::{HostState, ServingRole};
 use crate::time::{Time, Timing};
 
@@ -82,9 +85,6 @@ pub(super) fn is_overdue(timing: &Timing, basis: Option<Time>, time: Time) -> bo
 impl Node {
     /// Updates the kernel's lease if the acknowledgements allow or require it.
     ///
-    /// One heartbeat may be carried by many datagrams, so the lease is only extended once it would gain half a
-    /// heartbeat interval, unless it expires within one interval.
-    ///
     /// Returns false if the host needs a lease but the acknowledgements do not justify one. With
     /// [`Partition::Majority`], this happens when too few of them count.
     pub(super) fn renew_lease(&mut self, now: Time) -> bool {
@@ -93,13 +93,7 @@ impl Node {
         }
         let Some(until) = self.provable_lease(now) else { return false };
         let granted = self.lease.granted;
-        let earlier = self.partition == Partition::Serve
-            && granted.is_some_and(|old| until < old)
-            && !self.is_rule_disabled(Broken::LeaseNeverShrinks);
-        let gain = |old: Time| {
-            if old > now + self.timing.heartbeat { self.timing.heartbeat / 2 } else { Duration::ZERO }
-        };
-        if earlier || granted.is_none_or(|old| until > old + gain(old)) {
+        if granted.is_none_or(|granted| self.is_worth_renewing(now, granted, until)) {
             self.lease.granted = Some(until);
             self.lease.confirmed = self.lease.confirmed.or(Some(until));
             self.handover.stale |= granted.is_none();
@@ -108,6 +102,17 @@ impl Node {
             self.actions.push_back(Action::Renew { lease_until: until });
         }
         true
+    }
+
+    /// Returns whether to move the end of the lease from `granted` to `until`.
+    fn is_worth_renewing(&self, now: Time, granted: Time, until: Time) -> bool {
+        if until < granted {
+            // A peer that was left out counts again.
+            return self.partition == Partition::Serve && !self.is_rule_disabled(Broken::LeaseNeverShrinks);
+        }
+        // Many datagrams may carry one heartbeat, so small gains are skipped unless the lease is about to expire.
+        let is_urgent = granted <= now + self.timing.heartbeat;
+        until > granted + if is_urgent { Duration::ZERO } else { self.timing.heartbeat / 2 }
     }
 
     /// Returns the latest lease expiry time that the acknowledgements justify.
@@ -126,49 +131,55 @@ impl Node {
 
     /// Returns when the kernel's lease is known to expire. Renewals that the kernel has not confirmed are ignored.
     pub(super) fn lease_end(&self) -> Option<Time> {
-        let confirmed = match self.is_rule_disabled(Broken::RenewalsUnconfirmed) {
-            true => self.lease.granted,
-            false => self.lease.confirmed,
-        };
-        self.lease.granted.min(confirmed).filter(|_| self.serves())
+        if !self.serves() {
+            return None;
+        }
+        if self.is_rule_disabled(Broken::RenewalsUnconfirmed) {
+            return self.lease.granted;
+        }
+        self.lease.granted.min(self.lease.confirmed)
     }
 
     /// Returns the lease expiry time justified by the acknowledgements of all live peers.
     fn lease_from_all_peers(&self, now: Time) -> Option<Time> {
-        let latest = self.lease.last_sent? + self.timing.lease;
-        self.lease_limited_by_peers(now, latest, |_| true, |p| self.earliest_takeover(p))
+        let mut until = self.lease.last_sent? + self.timing.lease;
+        for peer in self.membership.live_peers().filter(|peer| self.limits_lease(peer, now)) {
+            let takeover =
+                self.earliest_takeover(peer).or_else(|| self.earliest_takeover_without_ack(now, peer));
+            until = until.min(takeover?);
+        }
+        Some(until)
     }
 
     /// Returns the lease expiry time justified by the acknowledgements of a majority and of the peers that may take
     /// over without one.
     fn lease_from_majority(&self, now: Time) -> Option<Time> {
-        let must_wait_for = |p: &Peer| {
-            !self.is_rule_disabled(Broken::IgnoreLoneHosts) && self.may_take_over_without_majority(p)
-        };
-        let latest = self.lease_from_quorum(now)?;
-        self.lease_limited_by_peers(now, latest, must_wait_for, |p| self.earliest_takeover_from_majority(p))
+        let mut until = self.lease_from_quorum(now)?;
+        if self.is_rule_disabled(Broken::IgnoreLoneHosts) {
+            return Some(until);
+        }
+        for peer in self.membership.live_peers() {
+            let takeover = self
+                .earliest_takeover_from_majority(peer)
+                .or_else(|| self.earliest_takeover_without_ack(now, peer));
+            // The times are compared first, because that is cheap and rules out most peers.
+            let is_earlier = takeover.is_none_or(|at| at < until);
+            if is_earlier && self.may_take_over_without_majority(peer) && self.limits_lease(peer, now) {
+                until = takeover?;
+            }
+        }
+        Some(until)
     }
 
-    fn lease_limited_by_peers(
-        &self,
-        now: Time,
-        latest: Time,
-        they: impl Fn(&Peer) -> bool,
-        proven_by: impl Fn(&Peer) -> Option<Time>,
-    ) -> Option<Time> {
-        self.membership.peers.values().try_fold(latest, |until, peer| {
-            let end = proven_by(peer).or(self.earliest_takeover_without_ack(now, peer));
-            // Compare the times first, because most peers do not shorten the lease whether they count or not.
-            let matters = end.is_none_or(|end| end < until) && they(peer) && self.limits_lease(peer, now);
-            if matters { end } else { Some(until) }
-        })
-    }
-
+    /// Returns whether a peer has announced a takeover without a majority, or would not have to.
     fn may_take_over_without_majority(&self, peer: &Peer) -> bool {
         let joins = peer.report.state == HostState::Joining;
         // A removed host may be given a config in which our majority is not one.
         let is_removed = !self.cluster.hosts.contains_key(&peer.report.host);
-        peer.report.candidate || joins || is_removed || self.protocol_version(&peer.report.host) < 8
+        peer.report.candidate
+            || joins
+            || is_removed
+            || !self.supports(&peer.report.host, Capability::TakeoverNotice)
     }
 
     /// Returns the earliest time at which a peer that has acknowledged us may take over.
@@ -200,23 +211,20 @@ impl Node {
         self.lease.granted.map(|granted| if soon { granted.min(now) } else { granted })
     }
 
-    /// Returns whether a peer could take over from us before we learn of it.
+    /// Returns whether a live peer could take over from us before we learn of it.
     fn limits_lease(&self, peer: &Peer, now: Time) -> bool {
-        let silence = match self.is_rule_disabled(Broken::IgnoreSilentPeers) {
-            true => self.timing.heartbeat,
-            false => self.timing.silence_timeout(),
-        };
-        let may_take_over =
-            peer.alive && (!peer.report.isolated || self.is_rule_disabled(Broken::WaitForIsolatedPeers));
+        let has_promised = peer.report.isolated && !self.is_rule_disabled(Broken::WaitForIsolatedPeers);
+        let silence = now.since(peer.heard);
+        let is_silent = silence >= self.timing.silence_timeout()
+            || self.is_rule_disabled(Broken::IgnoreSilentPeers) && silence >= self.timing.heartbeat;
+        if has_promised || is_silent || self.is_rule_disabled(Broken::NoAcknowledgements) {
+            return false;
+        }
         // If the peer would have taken over before we heard from it again, its first report may come from a host that
         // has since failed. A second one shows that it is running, however long the gap between the two.
-        let is_running = !is_overdue(&self.timing, peer.basis, peer.back)
+        !is_overdue(&self.timing, peer.basis, peer.back)
             || peer.overdue_contacts > 1
-            || peer.heard.since(peer.back) >= self.timing.heartbeat / 2;
-        may_take_over
-            && is_running
-            && now.since(peer.heard) < silence
-            && !self.is_rule_disabled(Broken::NoAcknowledgements)
+            || peer.heard.since(peer.back) >= self.timing.heartbeat / 2
     }
 
     /// Returns the lease expiry time justified by the acknowledgements of enough hosts to serve without the others.

@@ -12,12 +12,10 @@ use core::time::Duration;
 use serde::Serialize;
 
 use super::{Action, Checkpoint, Event, Node, Phase, Recipients};
+use crate::compat::Capability;
 use crate::report::{HostState, ServingRole};
 use crate::time::Time;
 use crate::view::Member;
-
-/// The first protocol version that supports [`Member::is_last_resort`].
-const SERVES_LAST: u8 = 8;
 
 /// The reason for a leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -165,7 +163,7 @@ impl Node {
     /// Marks the members that serve only as a last resort: those that are leaving, drained or have weight 0. No member
     /// is marked if any host does not support this rule.
     pub(super) fn mark_last_resort(&self, members: &mut BTreeMap<String, Member>) {
-        if members.keys().any(|host| *host != self.me && self.protocol_version(host) < SERVES_LAST) {
+        if members.keys().any(|host| *host != self.me && !self.supports(host, Capability::LastResort)) {
             return;
         }
         for (host, member) in members {

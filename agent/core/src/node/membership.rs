@@ -14,8 +14,7 @@ use super::config_groups::UnlistedHost;
 use super::lease::is_overdue;
 use super::peer_events::events_between;
 use super::{Broken, Event, Node, Partition};
-use crate::grade::Grade;
-use crate::report::{Extras, HostState, ReceivedReport, Report, ReportExtension, Stamp};
+use crate::report::{Details, HostState, ReceivedReport, Report, Stamp};
 use crate::time::Time;
 
 /// The saved acknowledgement state of one peer.
@@ -115,12 +114,8 @@ impl Peer {
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Membership {
     pub peers: BTreeMap<String, Peer>,
-    /// Additional fields that other hosts attach to their reports.
-    pub extensions: BTreeMap<String, ReportExtension>,
-    /// The fields that protocol version 9 added to those.
-    pub extras: BTreeMap<String, Extras>,
-    /// The grades of the hosts with protocol version 10.
-    pub grades: BTreeMap<String, Grade>,
+    /// The details in the latest report of each host, whether or not our config lists it.
+    pub details: BTreeMap<String, Details>,
     /// Hosts in this cluster that are not listed in our config.
     pub unlisted_hosts: BTreeMap<String, UnlistedHost>,
 }
@@ -144,9 +139,10 @@ impl Node {
         self.timing.expiry()
     }
 
-    /// Processes a peer's report if it is new.
-    pub(super) fn handle_report(&mut self, now: Time, heard: ReceivedReport) {
-        let ReceivedReport { report, stamp, acknowledged } = heard;
+    /// Processes a peer's report if it is new. The step that follows [renews the lease](Node::renew_lease) from the peer's new
+    /// [`Peer::basis`].
+    pub(super) fn handle_report(&mut self, now: Time, received: ReceivedReport) {
+        let ReceivedReport { report, stamp, acknowledged } = received;
         if report.host == self.me {
             return self.handle_later_incarnation(now, stamp);
         }
@@ -154,90 +150,90 @@ impl Node {
             self.handle_later_incarnation(now, of_us);
         }
         let old = self.membership.peers.get(&report.host);
-        // A leaving host that uses our config but is not listed in it was removed, and may still have connections.
-        let was_taken_out = || report.state == HostState::Leaving && report.config == self.cluster.config;
-        let counts = || self.is_configured(&report.host) || was_taken_out();
-        if old.is_some_and(|o| o.stamp >= stamp) || !stamp.is_valid() {
+        if old.is_some_and(|old| old.stamp >= stamp) || !stamp.is_valid() {
             return;
         }
-        if !old.is_some_and(|o| o.alive) && !counts() {
+        let last_live_report = old.filter(|old| old.alive).map(|old| Arc::clone(&old.report));
+        if last_live_report.is_none() && !self.may_become_peer(&report) {
             return self.handle_unlisted_report(now, report, stamp);
         }
-        let same_incarnation = old.filter(|o| o.stamp.incarnation == stamp.incarnation);
-        let answers = acknowledged.filter(|s| s.incarnation == self.stamp.incarnation && s.seq > 0);
-        let answers = answers.map(|s| s.seq);
-        let acked_seq = answers.filter(|seq| Some(*seq) >= same_incarnation.and_then(|o| o.acked_seq));
-        let basis = answers.and_then(|seq| self.lease.time_of(seq));
-        let basis = basis.max(same_incarnation.and_then(|o| o.basis));
-        let before = same_incarnation.filter(|_| report.candidate);
-        let heard_majority = before.and_then(|o| if o.report.candidate { o.heard_majority } else { o.basis });
-        // A held-down host also sends acknowledgements, but the other hosts reach agreement without it.
-        let constant_since = same_incarnation
-            .filter(|o| o.alive && o.basis.is_some_and(|b| b + self.timing.lease > now))
-            .map_or(now, |o| o.constant_since);
-        // An isolated host has started a new incarnation, holds no slices, and will restart its listening period.
-        let isolated = report.isolated
-            && report.state == HostState::Joining
-            && !self.is_rule_disabled(Broken::WaitForIsolatedPeers);
-        let back = old.filter(|o| now.since(o.heard) < self.timing.silence_timeout()).map(|o| o.back);
-        let isolated = isolated || self.is_unreachable_joiner(now, &report, back, basis);
-        let alive = report.state != HostState::Left && !isolated;
-        let lost = report.isolated && old.is_some_and(|o| o.lost);
-        let overdue_contacts = match is_overdue(&self.timing, basis, now) {
-            true => {
-                (same_incarnation.map_or(0, |o| o.overdue_contacts) + u8::from(back.is_none())).clamp(1, 2)
-            }
-            false => 0,
-        };
-        let was_alive = old.filter(|o| o.alive && isolated).map(|o| Arc::clone(&o.report));
-        let served_at = old.filter(|_| !report.state.is_serving()).map_or(now, |o| o.served_at);
-        self.record_peer_contact(now, &report.host);
-        if back.is_none() {
-            self.orphans.clear_lists_from(&report.host, self.stamp.seq + 1);
-            self.handover.stale = true;
-        }
-        if let Some(before) = was_alive {
-            self.record_host_failure(now, &before);
-            self.emit(Event::HostIsolated { host: before.host.clone() });
-        }
-        self.update_peer(Peer {
+
+        let was_silent = old.is_none_or(|old| now.since(old.heard) >= self.timing.silence_timeout());
+        let mut peer = Peer {
+            heard: now,
+            back: old.filter(|_| !was_silent).map_or(now, |old| old.back),
+            served_at: old.filter(|_| !report.state.is_serving()).map_or(now, |old| old.served_at),
+            lost: report.isolated && old.is_some_and(|old| old.lost),
             report,
             stamp,
-            heard: now,
-            partly_heard: None,
-            served_at,
-            back: back.unwrap_or(now),
-            overdue_contacts,
-            alive,
-            lost,
-            unheard: false,
-            acked_seq,
-            basis,
-            heard_majority,
-            constant_since,
-        });
+            ..Peer::default()
+        };
+        // A new incarnation has forgotten what the previous one acknowledged.
+        let before = old.filter(|old| old.stamp.incarnation == stamp.incarnation);
+        self.record_acknowledgement(&mut peer, before, acknowledged);
+        if is_overdue(&self.timing, peer.basis, now) {
+            peer.overdue_contacts =
+                (before.map_or(0, |it| it.overdue_contacts) + u8::from(was_silent)).clamp(1, 2);
+        }
+        let is_out_of_view = self.is_isolated_joiner(&peer) || self.is_unreachable_joiner(now, &peer);
+        peer.alive = peer.report.state != HostState::Left && !is_out_of_view;
+
+        self.record_peer_contact(now, &peer.report.host);
+        if was_silent {
+            self.orphans.clear_lists_from(&peer.report.host, self.stamp.seq + 1);
+            self.handover.stale = true;
+        }
+        if is_out_of_view && let Some(last) = last_live_report {
+            self.record_host_failure(now, &last);
+            self.emit(Event::HostIsolated { host: last.host.clone() });
+        }
+        self.update_peer(peer);
     }
 
-    /// Returns whether a joining peer that has been heard since `back` does not hear this host, and would block agreement for as
+    /// Works out what a peer's acknowledgement proves. `before` is its state after its previous report in the same incarnation.
+    fn record_acknowledgement(&self, peer: &mut Peer, before: Option<&Peer>, acknowledged: Option<Stamp>) {
+        // Sequence number 0 names an incarnation without acknowledging any of its reports.
+        let seq =
+            acknowledged.filter(|it| it.incarnation == self.stamp.incarnation && it.seq > 0).map(|it| it.seq);
+        peer.acked_seq = seq;
+        peer.basis = seq.and_then(|seq| self.lease.time_of(seq));
+        peer.constant_since = peer.heard;
+        let Some(before) = before else { return };
+        if seq < before.acked_seq {
+            peer.acked_seq = None;
+        }
+        peer.basis = peer.basis.max(before.basis);
+        if peer.report.candidate {
+            peer.heard_majority = if before.report.candidate { before.heard_majority } else { before.basis };
+        }
+        // An isolated host also sends acknowledgements, but the other hosts reach agreement without it.
+        if before.alive && before.basis.is_some_and(|basis| basis + self.timing.lease > peer.heard) {
+            peer.constant_since = before.constant_since;
+        }
+    }
+
+    /// Returns whether a peer has started a new incarnation, holds no slices, and has yet to start its listening period.
+    fn is_isolated_joiner(&self, peer: &Peer) -> bool {
+        peer.report.isolated
+            && peer.report.state == HostState::Joining
+            && !self.is_rule_disabled(Broken::WaitForIsolatedPeers)
+    }
+
+    /// Returns whether a joining peer does not hear this host, and would block agreement for as
     /// long as that lasts. With [`Partition::Majority`] it can be left out of the view, because it cannot serve without a quorum.
-    fn is_unreachable_joiner(
-        &self,
-        now: Time,
-        report: &Report,
-        back: Option<Time>,
-        basis: Option<Time>,
-    ) -> bool {
+    fn is_unreachable_joiner(&self, now: Time, peer: &Peer) -> bool {
         self.partition == Partition::Majority
             && self.serves()
-            && report.state == HostState::Joining
-            && back.is_some_and(|since| now.since(since) >= self.timing.expiry())
-            && is_overdue(&self.timing, basis, now)
+            && peer.report.state == HostState::Joining
+            && now.since(peer.back) >= self.timing.expiry()
+            && is_overdue(&self.timing, peer.basis, now)
     }
 
-    /// Returns whether the current or the staged config lists `host`.
-    fn is_configured(&self, host: &str) -> bool {
-        let staged = self.staged.as_ref().is_some_and(|s| s.cluster.hosts.contains_key(host));
-        staged || self.cluster.hosts.contains_key(host)
+    /// Returns whether the current or the staged config lists a host, or it has just been removed and may still have connections.
+    fn may_become_peer(&self, report: &Report) -> bool {
+        self.cluster.hosts.contains_key(&report.host)
+            || self.staged.as_ref().is_some_and(|it| it.cluster.hosts.contains_key(&report.host))
+            || report.state == HostState::Leaving && report.config == self.cluster.config
     }
 
     fn update_peer(&mut self, peer: Peer) {
@@ -260,7 +256,9 @@ impl Node {
         let was_away = old.is_none_or(|o| self.last_step.since(o.heard) > self.timing.heartbeat * 2);
         let begins_promise = r.isolated && before.is_some_and(|before| !before.isolated);
         let news = before.map_or_else(Vec::new, |before| events_between(before, r));
-        news.into_iter().for_each(|event| self.emit(event));
+        for event in news {
+            self.emit(event);
+        }
         if reappears && peer.alive {
             let event = Event::HostAlive { host: r.host.clone(), incarnation: peer.stamp.incarnation };
             self.emit(event);
@@ -273,9 +271,10 @@ impl Node {
         }
         self.agreement.stale |= other_member;
         self.handover.stale |= other_slices;
-        match self.membership.peers.get_mut(&r.host) {
-            Some(known) => *known = peer,
-            None => drop(self.membership.peers.insert(r.host.clone(), peer)),
+        if let Some(known) = self.membership.peers.get_mut(&r.host) {
+            *known = peer;
+        } else {
+            self.membership.peers.insert(r.host.clone(), peer);
         }
     }
 
@@ -321,7 +320,9 @@ impl Node {
             .peers
             .values_mut()
             .filter_map(|p| take(&mut p.lost).then(|| Arc::clone(&p.report)));
-        missed.collect::<Vec<_>>().iter().for_each(|report| self.record_host_failure(now, report));
+        for report in missed.collect::<Vec<_>>() {
+            self.record_host_failure(now, &report);
+        }
     }
 }
 

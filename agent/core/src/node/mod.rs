@@ -24,6 +24,7 @@ mod config_groups;
 mod connections;
 mod damper;
 mod delivery;
+mod details;
 mod event;
 mod handover;
 mod io;
@@ -90,6 +91,7 @@ pub use self::status::{HostStatus, ServiceStatus, Status};
 use self::versions::OtherVersions;
 use self::yielding::Connectivity;
 pub use self::yielding::LOSSY_PEER_TIMEOUT;
+use crate::generation::Generation;
 use crate::probe_results::ProbeResults;
 use crate::report::Stamp;
 use crate::slices::SliceSet;
@@ -135,6 +137,8 @@ pub struct Node {
     me: String,
     mac: [u8; 6],
     cluster: Cluster,
+    /// The generation of the config, if known.
+    generation: Option<Generation>,
     timing: Timing,
     partition: Partition,
     weight: u8,
@@ -185,9 +189,9 @@ pub struct Node {
     last_step: Time,
     next_heartbeat: Time,
     actions: VecDeque<Action>,
-    #[cfg(feature = "mutations")]
+    #[cfg(any(test, feature = "mutations"))]
     #[serde(skip)]
-    mutation: Option<Mutation>,
+    mutation: Option<Broken>,
 }
 
 impl Node {
@@ -254,9 +258,9 @@ impl Node {
     /// Returns whether a rule is disabled, which is only possible in a simulation.
     #[cfg_attr(not(feature = "mutations"), allow(clippy::unused_self))]
     fn is_rule_disabled(&self, _rule: Broken) -> bool {
-        #[cfg(feature = "mutations")]
+        #[cfg(any(test, feature = "mutations"))]
         return self.mutation == Some(_rule);
-        #[cfg(not(feature = "mutations"))]
+        #[cfg(not(any(test, feature = "mutations")))]
         false
     }
 
@@ -269,41 +273,38 @@ impl Node {
         self.check_lease(now, gap);
         // These inputs only store a value, which the next step acts on.
         match input {
-            Input::Frame | Input::SwitchFrame if !self.isolation.isolated => {
-                return self.isolation.last_frame = now;
-            }
-            Input::Renewed { .. } => return,
-            Input::Sent { at } => return self.lease.sent(at),
-            Input::IncompleteReport { host } => return self.record_peer_contact(now, &host),
-            // The report that carried these fields follows as the next input.
-            Input::ReportExtension { host, more } => {
-                self.agreement.stale |= self.protocol_version(&host) != more.protocol_version;
-                return drop(self.membership.extensions.insert(host, more));
-            }
-            Input::Extras { host, extras } => return self.membership.extras.extend([(host, extras)]),
-            Input::Grade { host, grade } => {
-                self.agreement.stale = true;
-                return self.membership.grades.extend([(host, grade)]);
-            }
-            _ => {}
+            Input::Frame | Input::SwitchFrame if !self.isolation.isolated => self.isolation.last_frame = now,
+            Input::Renewed { .. } => {}
+            Input::Sent { at } => self.lease.sent(at),
+            Input::IncompleteReport { host } => self.record_peer_contact(now, &host),
+            Input::Details { host, details } => self.set_details(host, *details),
+            Input::Generation(generation) => self.generation = generation,
+            input => self.handle_with_step(now, gap, input),
         }
+    }
+
+    /// Processes an input that may call for a decision. `gap` is the time since the last step.
+    fn handle_with_step(&mut self, now: Time, gap: Duration, input: Input) {
         self.last_step = now;
         self.compensate_for_stall(gap);
         let has_new_reports = matches!(input, Input::ReportsReceived(_));
         match input {
-            Input::Tick
-            | Input::Renewed { .. }
+            Input::Tick | Input::SwitchFrame => {}
+            Input::Renewed { .. }
             | Input::Sent { .. }
-            | Input::ReportExtension { .. }
-            | Input::Extras { .. }
-            | Input::Grade { .. }
-            | Input::SwitchFrame
             | Input::IncompleteReport { .. }
-            | Input::Reachability(_)
-            | Input::InboundLoss(_) => {}
+            | Input::Details { .. }
+            | Input::Generation(_) => {}
+            Input::RetiredV8Fields(..)
+            | Input::RetiredV9Fields(..)
+            | Input::RetiredGrade(..)
+            | Input::RetiredReachability(_)
+            | Input::RetiredInboundLoss(_) => {}
             Input::Frame => self.handle_frame(now),
             Input::ReportsReceived(reports) => {
-                reports.into_iter().for_each(|report| self.handle_report(now, report))
+                for report in reports {
+                    self.handle_report(now, report);
+                }
             }
             Input::Committed { change, ok } => self.handle_commit(now, change, ok),
             Input::Unauthenticated { host } => self.secrets.record_unauthenticated(now, host),

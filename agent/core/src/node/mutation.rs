@@ -104,3 +104,6 @@ impl Mutation {
             .ok_or("there is no such rule")
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::handover::relayed;
 use super::{Action, LARGE_CLUSTER, Node, Phase, Recipients};
-use crate::report::{Claims, Extras, PROTOCOL_VERSION, Report, ReportExtension};
+use crate::report::{Claims, Report};
 use crate::slice_states;
 use crate::slices::SliceSet;
 
@@ -140,33 +140,6 @@ impl Node {
             left: self.connections.left,
             heard: heard.chain(unlisted).collect(),
         }
-    }
-}
-
-impl Node {
-    /// Returns the additional fields that this host attaches to its reports, as far as the core knows them.
-    pub fn report_extension(&self) -> ReportExtension {
-        ReportExtension {
-            protocol_version: PROTOCOL_VERSION,
-            probe_results: self.probe_results.clone(),
-            ..ReportExtension::default()
-        }
-    }
-
-    /// Returns the latest protocol version that a peer supports.
-    pub fn protocol_version(&self, host: &str) -> u8 {
-        self.report_extension_for(host).protocol_version
-    }
-
-    /// Returns the additional fields that a peer attaches to its reports.
-    pub fn report_extension_for(&self, host: &str) -> &ReportExtension {
-        static NOTHING: ReportExtension = ReportExtension::empty();
-        self.membership.extensions.get(host).unwrap_or(&NOTHING)
-    }
-
-    /// Returns a host's report fields that were added in protocol version 9.
-    pub fn extras_of(&self, host: &str) -> Extras {
-        self.membership.extras.get(host).copied().unwrap_or_default()
     }
 }
 

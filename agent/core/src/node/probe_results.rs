@@ -29,6 +29,6 @@ impl Node {
 
     /// Returns the probe results of the given host, which may be this one.
     pub fn probe_results_for(&self, host: &str) -> &ProbeResults {
-        if host == self.me { &self.probe_results } else { &self.report_extension_for(host).probe_results }
+        if host == self.me { &self.probe_results } else { &self.details_of(host).probe_results }
     }
 }

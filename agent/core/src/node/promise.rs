@@ -123,3 +123,35 @@ impl Node {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::node::Input;
+    use crate::node::testing::{NOW, host, ms, peer};
+
+    /// An agent that resumed from a checkpoint, perhaps of an earlier release, would not know of the promise.
+    #[test]
+    fn there_is_no_checkpoint_until_the_withdrawal_is_acknowledged() {
+        let mut node = host(&["a"]);
+        let mut step = |at_ms, acked_ms| {
+            peer(&mut node, "a").basis = Some(NOW + ms(acked_ms));
+            node.handle(NOW + ms(at_ms), Input::Tick);
+            (node.report().isolated, node.checkpoint().is_some())
+        };
+        assert_eq!(step(100, 0), (false, true));
+        assert_eq!(step(400, 0), (true, false), "after a pause");
+        assert_eq!(step(410, 400), (false, false), "the promise is acknowledged");
+        assert_eq!(step(510, 500), (false, true), "the withdrawal is acknowledged");
+    }
+
+    #[test]
+    fn host_that_has_declared_a_peer_down_promises_nothing() {
+        let mut node = host(&["a", "c"]);
+        assert!(node.clone().try_to_promise(NOW));
+        peer(&mut node, "c").alive = false;
+        assert!(!node.try_to_promise(NOW));
+        // After a pause it stays silent instead, until its peers have had time to send new reports.
+        node.compensate_for_stall(ms(500));
+        assert_eq!((node.is_catching_up, node.next_heartbeat), (true, NOW + ms(125)));
+    }
+}

@@ -9,7 +9,6 @@ use alloc::vec::Vec;
 use super::lease::is_overdue;
 use super::membership::Peer;
 use super::{Checkpoint, Node};
-use crate::grade::Grade;
 use crate::report::{Report, Stamp};
 use crate::time::{Time, Timing};
 use crate::view::{Member, View, ViewId};
@@ -57,7 +56,6 @@ impl Node {
         // Tables are recomputed on demand.
         self.agreement.tables.clear();
         // An empty entry is equivalent to a missing one.
-        self.membership.grades.retain(|_, grade| *grade != Grade::default());
         self.handover.handed.retain(|_, handed| !handed.is_empty());
         for (name, peer) in &mut self.membership.peers {
             // With several peers, those that came back within the silence threshold are no evidence of isolation.

@@ -7,7 +7,7 @@ use core::time::Duration;
 
 use super::membership::{Peer, PeerAckState};
 use super::{Action, Node, Phase};
-use crate::report::{HostState, PROTOCOL_VERSION, Report, ReportExtension, Stamp};
+use crate::report::{Details, HostState, PROTOCOL_VERSION, Report, Stamp};
 use crate::service::Service;
 use crate::slices::SliceSet;
 use crate::time::{Time, Timing};
@@ -44,10 +44,9 @@ pub(super) fn host(others: &[&str]) -> Node {
     node.isolation.isolated = false;
     (node.last_step, node.isolation.last_frame, node.next_heartbeat) = (NOW, NOW, NOW + ms(100));
     for &other in others {
-        node.membership.extensions.insert(
-            other.into(),
-            ReportExtension { protocol_version: PROTOCOL_VERSION, ..ReportExtension::default() },
-        );
+        node.membership
+            .details
+            .insert(other.into(), Details { protocol: PROTOCOL_VERSION, ..Details::UNKNOWN });
         let stamp = Stamp { incarnation: 1, seq: 10 };
         let report = Report::minimal(other.into(), stamp, OUR_CONFIG, HostState::Serving);
         let known = PeerAckState { basis: NOW, constant_since: NOW - ms(5000), silent: ms(0), heard: stamp };

@@ -11,8 +11,8 @@ use serde::Serialize;
 use super::damper::Damper;
 use super::membership::Peer;
 use super::{Broken, Node, Partition};
-use crate::delivery::PerVersion;
-use crate::grade::{GRADED_PROTOCOL, Grade, ProbeState};
+use crate::compat::Capability;
+use crate::grade::{Grade, ProbeState};
 use crate::report::{HostState, Report};
 use crate::time::Time;
 
@@ -60,19 +60,7 @@ impl Node {
 
     /// Returns the grade of a host, which may be this one.
     pub fn grade_of(&self, host: &str) -> Grade {
-        if host == self.me {
-            return self.connectivity.grade;
-        }
-        if self.protocol_version(host) >= GRADED_PROTOCOL {
-            return self.membership.grades.get(host).copied().unwrap_or_default();
-        }
-        // The previous release publishes a result for each router, and whether its latest burst of probes failed.
-        let [v4, v6] = [false, true].map(|is_ipv6| {
-            let routers = self.probe_results_for(host).routers.iter();
-            let replies = routers.filter(|(address, _)| address.contains(':') == is_ipv6).map(|(_, it)| *it);
-            replies.max().map(|replies| replies && !self.extras_of(host).self_check_failed)
-        });
-        Grade { probes: PerVersion { v4, v6 }, ..Grade::default() }
+        if host == self.me { self.connectivity.grade } else { self.details_of(host).grade }
     }
 
     /// Returns the number of live peers that do not acknowledge this host in time. There are none if a majority does.
@@ -248,9 +236,8 @@ impl Node {
     }
 
     fn could_take_over(&self, report: &Report) -> bool {
-        // A joining host may lack a quorum for good, and one of the previous release may be waiting for this host.
-        let may_join =
-            self.partition == Partition::Serve && self.protocol_version(&report.host) >= GRADED_PROTOCOL;
+        // A joining host may lack a quorum for good, and one that does not compare grades may be waiting for this host.
+        let may_join = self.partition == Partition::Serve && self.supports(&report.host, Capability::Grades);
         (report.state.is_serving() || report.state == HostState::Joining && may_join)
             && report.config == self.cluster.config
             && (!report.no_delivery || self.grade_of(&report.host).serves_some_clients)

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use onemac_core::compat::Capability;
 use onemac_core::node::Node;
 use onemac_core::view::ConfigId;
 use serde::{Deserialize, Serialize};
 
 use super::id_scheme::HashedConfig;
-use crate::message::VERSION;
 
 /// Maximum number of previous config IDs to remember. Each config has two IDs.
 const FORMER_MAX: usize = 64;
@@ -70,7 +70,7 @@ impl Applied {
         self.offline.retain(|host| is_former(host) != Some(false));
         let is_ours = in_force.full_id == self.name && node.state().is_serving() && node.staged().is_none();
         let needs = |host: &&String| {
-            is_ours && is_former(host) == Some(true) && node.protocol_version(host) > VERSION
+            is_ours && is_former(host) == Some(true) && node.supports(host, Capability::Apply)
         };
         self.offline.iter().filter(needs).cloned().collect()
     }

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use onemac_config::{ClusterConfig, Host};
+use onemac_core::compat::Capability;
 use onemac_core::node::Node;
 use onemac_core::time::Time;
 use onemac_core::view::ConfigId;
 
 use super::keys;
-use crate::message::VERSION;
 
 /// Time after which a host that has not announced a later protocol version is assumed to use version 7. A host's
 /// version is only learned after its first report.
@@ -90,10 +90,10 @@ impl IdScheme {
         }
         self.due = now + UPDATE_INTERVAL;
         let other = |host: &Host| {
-            let (report, more) = (node.live_report(&host.name)?, node.report_extension_for(&host.name));
+            let (report, details) = (node.live_report(&host.name)?, node.details_of(&host.name));
             Some(PeerConfig {
-                protocol_version: more.protocol_version,
-                keys: &more.keys,
+                protocol_version: details.protocol,
+                keys: &details.config_keys,
                 names: [Some(report.config), report.staged],
             })
         };
@@ -113,7 +113,7 @@ impl IdScheme {
         others: &[PeerConfig<'_>],
     ) {
         let agrees = |other: &PeerConfig<'_>| other.names == [Some(in_force), None];
-        let earlier = || others.iter().filter(|other| other.protocol_version <= VERSION);
+        let earlier = || others.iter().filter(|other| !Capability::ConfigKeys.is_in(other.protocol_version));
         self.has_earlier = earlier().next().is_some();
         self.waits = self.waits.or(Some(now)).filter(|_| !earlier().all(agrees));
         if self.common {

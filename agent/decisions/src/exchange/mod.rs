@@ -24,12 +24,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use onemac_core::node::{LARGE_CLUSTER, Recipients};
-use onemac_core::report::{HostState, Report, Stamp};
+use onemac_core::report::{Details, HostState, Report, Stamp};
 use onemac_core::time::{Time, Timing};
 
 pub use self::body::RunId;
 use self::body::{Body, Digest, digest};
-pub use self::extension::Additions;
 use self::fragments::PartialBody;
 pub use self::heartbeat::{FRAGMENT, HEARTBEAT};
 use self::heartbeat::{HEARTBEAT_WITH_BODY, Heartbeat, MISSING_MAX, Missing, tag};
@@ -76,8 +75,8 @@ pub enum Via<'a> {
 /// The result of processing a received message.
 #[derive(Debug, Default)]
 pub struct Received {
-    /// The sender's report extension fields, if they have changed. They must be passed to the core first.
-    pub additions: Option<Additions>,
+    /// The sender's details, if they have changed. They must be passed to the core first.
+    pub details: Option<Details>,
     /// The message to pass to the core.
     pub message: Option<Message>,
     /// Messages to send immediately.
@@ -202,7 +201,7 @@ impl Exchange {
     pub fn send(
         &mut self,
         now: Time,
-        (report, more): (&Report, &Additions),
+        (report, details): (&Report, &Details),
         to: &Recipients,
     ) -> Option<Outgoing> {
         let all = *to == Recipients::All;
@@ -212,7 +211,7 @@ impl Exchange {
             self.in_time_since = now;
         }
         let report = &*self.with_former_incarnations(now, report);
-        let changes = self.changes(report, more)?;
+        let changes = self.changes(report, details)?;
         let body = self.body.clone()?;
         let missing = self.others.iter().chain(self.unlisted_hosts(now)).filter_map(|other| {
             let missing = self.missing(now, other)?;
@@ -278,10 +277,10 @@ impl Exchange {
     }
 
     /// Returns the changes to put in the heartbeat for this report, creating a new body if necessary.
-    fn changes(&mut self, report: &Report, more: &Additions) -> Option<Vec<u8>> {
+    fn changes(&mut self, report: &Report, details: &Details) -> Option<Vec<u8>> {
         let mut runs: Vec<RunId> = self.peers.values().flat_map(Peer::runs).collect();
         runs.sort_unstable();
-        let runs = extension::append(runs, more);
+        let runs = extension::append(runs, details);
         let fits = self.body.as_ref().filter(|body| body.runs == runs);
         if let Some(changes) = fits.and_then(|body| body.changes(report)) {
             return Some(changes);
@@ -460,9 +459,9 @@ impl Exchange {
         }
         unicasts.truncate(self.unicasts_left);
         self.unicasts_left -= unicasts.len();
-        let additions = report.as_ref().and_then(|_| self.peers.get_mut(header.host)?.take_new_additions());
+        let details = report.as_ref().and_then(|_| self.peers.get_mut(header.host)?.take_new_details());
         let incomplete_from = (is_news && report.is_none() && via != Via::AntiEntropy).then(|| host.into());
-        Some(Received { additions, message: report.map(Message::Report), unicasts, incomplete_from })
+        Some(Received { details, message: report.map(Message::Report), unicasts, incomplete_from })
     }
 
     /// Records a message with a different protocol version, of which only the header can be decoded.

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use onemac_core::report::{HostState, ReceivedReport, Stamp};
+use onemac_core::report::{Details, HostState, ReceivedReport, Stamp};
 use onemac_core::time::Time;
 
 use super::Via;
 use super::body::{Body, Digest, RunId};
-use super::extension::{self, Additions};
+use super::extension;
 use super::fragments::PartialBody;
 use super::heartbeat::{Heartbeat, Missing, tag};
 use crate::message::MAX_PAYLOAD_LEN;
@@ -51,8 +51,8 @@ pub struct Peer {
     pub proven: bool,
     pub run: Option<RunId>,
     pub body: Option<Body>,
-    /// The report extension fields that were last passed to the core.
-    last_additions: Option<Additions>,
+    /// The details that were last passed to the core.
+    last_details: Option<Details>,
     /// Whether a new body has arrived since then.
     has_new_body: bool,
     pub partial: Option<PartialBody>,
@@ -83,7 +83,7 @@ impl Peer {
             proven: false,
             run: None,
             body: None,
-            last_additions: None,
+            last_details: None,
             has_new_body: false,
             partial: None,
             heartbeat: None,
@@ -167,11 +167,11 @@ impl Peer {
         Some(heard)
     }
 
-    /// Returns the host's report extension fields if they have changed since they were last passed to the core.
-    pub fn take_new_additions(&mut self) -> Option<Additions> {
+    /// Returns the host's details if they have changed since they were last passed to the core.
+    pub fn take_new_details(&mut self) -> Option<Details> {
         let body = self.body.as_ref().filter(|_| std::mem::take(&mut self.has_new_body))?;
-        let more = extension::decode(&body.runs);
-        (self.last_additions.as_ref() != Some(&more)).then(|| self.last_additions.insert(more).clone())
+        let details = extension::decode(&body.runs);
+        (self.last_details.as_ref() != Some(&details)).then(|| self.last_details.insert(details).clone())
     }
 
     /// Returns the host's latest heartbeat, optionally with its body, for relaying to a third host.

@@ -3,7 +3,7 @@ mod links;
 use super::*;
 use super::{body, fragments};
 use crate::message::{MAX_BODY_LEN, MAX_PAYLOAD_LEN};
-use onemac_core::report::{Claims, INCARNATION_MAX, ReceivedReport, ReportExtension, ServingRole};
+use onemac_core::report::{Claims, INCARNATION_MAX, ReceivedReport, ServingRole};
 use onemac_core::slices::SliceSet;
 use onemac_core::view::{ConfigId, ViewId};
 
@@ -97,7 +97,7 @@ impl Net {
     fn heartbeat_of(&mut self, n: usize, to: &Recipients) {
         self.reports[n].stamp.seq += 1;
         let report = self.reports[n].clone();
-        let outgoing = self.hosts[n].send(at(self.now), (&report, &additions()), to).unwrap();
+        let outgoing = self.hosts[n].send(at(self.now), (&report, &details()), to).unwrap();
         for message in outgoing.messages {
             assert!(message.len() <= MAX_PAYLOAD_LEN, "{}", message.len());
             if outgoing.broadcast {
@@ -334,7 +334,7 @@ fn only_first_requester_gets_body_immediately() {
     for n in 1..8 {
         net.reports[n].stamp.seq += 1;
         let report = net.reports[n].clone();
-        net.hosts[n].send(at(net.now), (&report, &additions()), &Recipients::All).unwrap();
+        net.hosts[n].send(at(net.now), (&report, &details()), &Recipients::All).unwrap();
         let mut beat = net.hosts[n].heartbeat.clone().unwrap();
         beat.missing = vec![(tag, Missing::Body)];
         let heard = net.hosts[0].receive(at(net.now), Via::Frame, &beat.write(&name(n), HEARTBEAT)).unwrap();
@@ -345,7 +345,7 @@ fn only_first_requester_gets_body_immediately() {
         stamp: Stamp { seq: net.reports[0].stamp.seq + 1, ..net.reports[0].stamp },
         ..net.reports[0].clone()
     };
-    let outgoing = net.hosts[0].send(at(net.now), (&report, &additions()), &Recipients::All).unwrap();
+    let outgoing = net.hosts[0].send(at(net.now), (&report, &details()), &Recipients::All).unwrap();
     let digest = net.hosts[0].body.as_ref().unwrap().digest;
     let (header, rest) = Header::read(&outgoing.messages[0]).unwrap();
     let (beat, body) = Heartbeat::read(&header, &rest[1..]).unwrap();
@@ -409,7 +409,7 @@ fn anti_entropy_delivers_body_without_proving_liveness() {
     net.now += INTERVAL_MS;
     let report = net.reports[0].clone();
     let spread = net.hosts[0]
-        .send(at(net.now), (&report, &additions()), &Recipients::All)
+        .send(at(net.now), (&report, &details()), &Recipients::All)
         .unwrap()
         .anti_entropy
         .unwrap();
@@ -572,7 +572,7 @@ fn reassembles_largest_report_from_out_of_order_fragments() {
         peer.run = Some([n; 8]);
         sender.peers.insert(format!("{n:0>63}"), peer);
     }
-    let mut words = sender.send(at(0), (&report, &additions()), &Recipients::All).unwrap().messages;
+    let mut words = sender.send(at(0), (&report, &details()), &Recipients::All).unwrap().messages;
     assert!(words.iter().all(|word| word.len() <= MAX_PAYLOAD_LEN));
     let size = sender.body.as_ref().unwrap().bytes.len();
     println!("{size} bytes in {} pieces", words.len() - 1);
@@ -588,7 +588,7 @@ fn reassembles_largest_report_from_out_of_order_fragments() {
     }
     report.stamp.seq += 1;
     sender.body_sent = false;
-    let again = sender.send(at(0), (&report, &additions()), &Recipients::All).unwrap().messages;
+    let again = sender.send(at(0), (&report, &details()), &Recipients::All).unwrap().messages;
     let heard: Vec<_> = again.iter().filter_map(|word| hear(&mut listener, word)).collect();
     let [Message::Report(heard)] = &heard[..] else { panic!("{} reports", heard.len()) };
     assert_eq!(heard.stamp, report.stamp);
@@ -649,11 +649,6 @@ fn host_learns_previous_incarnation_from_delayed_other_version_message() {
     assert_eq!(acknowledged_stamp, Some(Stamp { incarnation: 2000, seq: 0 }));
 }
 
-fn additions() -> Additions {
-    (
-        ReportExtension { protocol_version: 8, ..ReportExtension::default() },
-        Default::default(),
-        Vec::new(),
-        Default::default(),
-    )
+fn details() -> Details {
+    Details { protocol: 8, ..Details::UNKNOWN }
 }

@@ -98,7 +98,8 @@ fn router_that_returns_is_confirmed_soon_after_its_first_frame() {
 #[test]
 fn scattered_replies_do_not_end_a_failure() {
     let (mut host, mut count) = (Host::settled(), 0);
-    host.run(2000, HEALTHY, |_, _| false);
+    // This is longer than an interruption, which two replies would end.
+    host.run(4000, HEALTHY, |_, _| false);
     let mut loses_a_quarter = |_, _| {
         count += 1;
         count % 4 > 0

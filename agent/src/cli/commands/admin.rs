@@ -6,6 +6,8 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use onemac_core::compat::Capability;
+
 use super::inspect;
 use super::progress::Progress;
 use crate::control::client;
@@ -22,9 +24,6 @@ const ACTIVATION_POLL: Duration = Duration::from_millis(50);
 
 /// Maximum time to wait for a restarted agent to respond.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// The first protocol version whose agents can keep a drain across a reboot.
-const PERSISTENT_DRAIN_PROTOCOL: u8 = 10;
 
 /// Implements `onemac resume` and `onemac weight`.
 pub fn send_admin_command(run_dir: &Path, host: Option<String>, command: AdminCommand) -> Result<()> {
@@ -47,7 +46,7 @@ pub fn drain(
     persist: bool,
 ) -> Result<()> {
     let command = match persist {
-        true if inspect::status(run_dir)?.protocol.supported < PERSISTENT_DRAIN_PROTOCOL => {
+        true if !Capability::PersistentDrain.is_in(inspect::status(run_dir)?.protocol.supported) => {
             return Err(failed!(
                 "the running agent is too old for --persist; run `onemac restart` to upgrade it"
             ));

@@ -5,6 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use onemac_config::ClusterConfig;
+use onemac_core::compat::Capability;
 use onemac_decisions::configs::{RUN_RELOAD, describe};
 
 use super::admin;
@@ -16,10 +17,6 @@ use crate::util::error::{Failure, Result};
 
 /// Maximum size of a configuration in bytes. It must fit in one datagram together with the headers.
 const MAX_CONFIG_BYTES: usize = 60_000;
-/// The first protocol version whose hosts can receive a configuration.
-const PROTOCOL_WITH_APPLY: u8 = 8;
-/// The first protocol version whose hosts sync the file before they reply.
-const PROTOCOL_WITH_SYNC: u8 = 10;
 /// How often to send the configuration to a host that does not confirm it. A slow disk may need more than one timeout.
 const ATTEMPTS: usize = 3;
 /// How long an added host gets to show up once the configuration is active.
@@ -38,7 +35,7 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     }
     let status: Status = query(run_dir, "/status")?;
     let older = status.protocol.waits_for.join(", ");
-    if !older.is_empty() && status.protocol.cluster < PROTOCOL_WITH_APPLY {
+    if !older.is_empty() && !Capability::Apply.is_in(status.protocol.cluster) {
         return Err(failed!(
             "release 0.1.0 cannot receive a configuration, and is running on {}{older}; copy the file to every host and \
              run `onemac reload` on each",
@@ -66,7 +63,7 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
         }
         why => why,
     })?;
-    if !older.is_empty() && status.protocol.cluster < PROTOCOL_WITH_SYNC {
+    if !older.is_empty() && !Capability::DurableApply.is_in(status.protocol.cluster) {
         println!(
             "note: older releases do not sync the file to disk; run `sync` on {older} so that it survives a power cut"
         );

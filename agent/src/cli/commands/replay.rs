@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use onemac_core::compat::recording::Upgrade;
+use onemac_core::generation::Generation;
 use onemac_core::grade::Answered;
 use onemac_core::node::{Action, Input, Node, Recipients, StartParams};
 use onemac_core::report::{Claims, ReceivedReport, Report, ServingRole, Stamp};
@@ -18,22 +20,23 @@ use crate::util::error::Result;
 /// prints every input.
 pub fn replay(path: &Path, all: bool) -> Result<()> {
     let cannot = |e: std::io::Error| failed!("cannot replay {}: {e}", path.display());
-    let mut run: Option<(RunHeader, Node)> = None;
+    let mut run: Option<(RunHeader, Node, Upgrade)> = None;
     for entry in recording::read(path).map_err(cannot)? {
         match entry.map_err(cannot)? {
             Entry::Header(header) => {
                 print_start(&header.start);
                 let mut node = header.node();
                 print_decisions(&mut node, header.at);
-                run = Some((*header, node));
+                run = Some((*header, node, Upgrade::default()));
             }
             Entry::Input(now, input) => {
-                let Some((header, node)) = &mut run else {
+                let Some((header, node, upgrade)) = &mut run else {
                     return Err(failed!(
                         "{} is incomplete: it does not begin with an agent start record",
                         path.display()
                     ));
                 };
+                let input = upgrade.convert(&header.start.host, input);
                 let why = describe(&input);
                 node.handle(now, input);
                 print_step(node, header.at, now, &why, all);
@@ -185,17 +188,14 @@ fn describe(input: &Input) -> String {
         Input::Link { up: false } => "the VIP interface has no carrier, or the rules are not in place".into(),
         Input::Mac(mac) => format!("the VIP interface has MAC address {}", MacAddr(*mac)),
         Input::Frame => "the VIP interface received frames".into(),
-        Input::Reachability(None) => "the state of this host's network path is unknown".into(),
-        Input::Reachability(Some(true)) => "this host's network path is working".into(),
-        Input::Reachability(Some(false)) => "this host's network path is down".into(),
-        Input::InboundLoss(true) => {
+        Input::RetiredReachability(None) => "the state of this host's network path is unknown".into(),
+        Input::RetiredReachability(Some(true)) => "this host's network path is working".into(),
+        Input::RetiredReachability(Some(false)) => "this host's network path is down".into(),
+        Input::RetiredInboundLoss(true) => {
             "this host loses most frames from outside the cluster, and a peer may take over".into()
         }
-        Input::InboundLoss(false) => "incoming frames arrive again, or no peer can take over".into(),
+        Input::RetiredInboundLoss(false) => "incoming frames arrive again, or no peer can take over".into(),
         Input::Probes(state) => format!("this host's router probes: {}", describe_probes(state.answered)),
-        Input::Grade { host, grade } => {
-            format!("the router probes of {host}: {}", describe_probes(grade.probes))
-        }
         Input::OutsideFrame { .. } => "a frame from a client or the router arrived".into(),
         Input::IncompleteReport { host } => format!("a heartbeat from {host} arrived without its report"),
         Input::SwitchFrame => "the VIP interface received a control frame from the switch".into(),
@@ -203,13 +203,23 @@ fn describe(input: &Input) -> String {
         Input::ProbeResults(_) => "new results from the ARP and NDP probes".into(),
         Input::VipProbeReply { by: None } => "no machine answers ARP or NDP for the VIPs".into(),
         Input::VipProbeReply { by: Some(mac) } => format!("{} answers ARP or NDP for a VIP", MacAddr(*mac)),
-        Input::Extras { host, extras } => match extras.generation {
-            Some(generation) => format!("{host} runs generation {} of the configuration", generation.number),
-            None => format!("the generation of the configuration on {host} is unknown"),
-        },
-        Input::ReportExtension { host, more } => {
-            format!("{host} supports protocol {}", more.protocol_version)
+        Input::Generation(generation) => format!("this host runs {}", describe_generation(*generation)),
+        Input::Details { host, details } => format!(
+            "{host} supports protocol {} and runs {}; its router probes: {}",
+            details.protocol,
+            describe_generation(details.generation),
+            describe_probes(details.grade.probes)
+        ),
+        Input::RetiredV8Fields(host, _) | Input::RetiredV9Fields(host, _) | Input::RetiredGrade(host, _) => {
+            format!("part of a report from {host}")
         }
+    }
+}
+
+fn describe_generation(generation: Option<Generation>) -> String {
+    match generation {
+        Some(generation) => format!("generation {} of the configuration", generation.number),
+        None => "an unknown generation of the configuration".into(),
     }
 }
 
@@ -232,5 +242,6 @@ fn total(slices: &Claims) -> u32 {
 fn summarize_report(report: &Report, stamp: Stamp) -> String {
     let view = report.view.map_or_else(|| "no view".into(), |id| format!("view {id}"));
     let slices = total(&report.claims);
-    format!("{:?}, {view}, {slices} slices (sequence {})", report.state, stamp.seq).to_lowercase()
+    let promise = if report.isolated { ", will not take over" } else { "" };
+    format!("{:?}, {view}, {slices} slices{promise} (sequence {})", report.state, stamp.seq).to_lowercase()
 }

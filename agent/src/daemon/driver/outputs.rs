@@ -19,7 +19,7 @@ impl Driver {
     /// Runs the work that follows every loop iteration.
     pub(super) async fn finish_iteration(&mut self) {
         let Self { probes, context, agent, path, kernel, .. } = self;
-        agent.faults.own = context.warnings.client_affecting().iter().map(ClientFault::encode).collect();
+        agent.faults = context.warnings.client_affecting().iter().map(ClientFault::encode).collect();
         let seen = probes.tick(clock::now(), context, agent, path, kernel);
         seen.into_iter().for_each(|input| self.handle(input));
         let now = self.now();

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use onemac_core::compat::Capability;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Requester;
 use onemac_decisions::refusal::CommandResult;
@@ -16,11 +17,9 @@ use crate::daemon::leaving::quorum_loss_warning;
 use crate::daemon::restart::{self, Restart};
 use crate::daemon::status::Snapshot;
 use crate::gossip::peer_message::PeerMessage;
-use crate::gossip::sealed::{self, Sealed};
+use crate::gossip::sealed::Sealed;
 use crate::util::clock;
 
-/// Minimum protocol version that supports the directors' messages about real servers.
-const MIN_REAL_SERVER_PROTOCOL: u8 = 8;
 /// Time allowed after a second termination signal for telling the other hosts that this one has left.
 const EXIT_GRACE: Duration = Duration::from_millis(500);
 
@@ -103,7 +102,7 @@ impl Driver {
     /// Sends a message that may contain a config. It is encrypted unless the host runs a release that cannot decrypt
     /// it. During a secret rotation the host may accept only one of our secrets, so one copy is sent per secret.
     pub(super) fn send_sealed(&self, host: &str, message: &PeerMessage) {
-        if self.agent.protocol_version(host) < sealed::PROTOCOL {
+        if !self.agent.supports(host, Capability::SealedMessages) {
             return self.transports.send(host, message);
         }
         for sealed in self.context.secrets.frame_keys().iter().filter_map(|key| Sealed::new(message, key)) {
@@ -149,8 +148,7 @@ impl Driver {
     pub(super) fn notify_directors(&mut self) {
         for message in self.real_servers.take_messages() {
             let peers = self.agent.configs.peers().into_values();
-            let directors =
-                peers.filter(|host| self.agent.protocol_version(host) >= MIN_REAL_SERVER_PROTOCOL);
+            let directors = peers.filter(|host| self.agent.supports(host, Capability::RealServerMessages));
             directors.for_each(|host| self.transports.send(&host, &message));
         }
     }

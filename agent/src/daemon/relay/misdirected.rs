@@ -3,16 +3,13 @@
 use std::collections::BTreeSet;
 
 use onemac_config::ClusterConfig;
+use onemac_core::compat::Capability;
 use onemac_core::node::Node;
 use onemac_core::report::HostState;
 use onemac_rules::MacAddr;
 
 use crate::kernel::PathState;
 use crate::kernel::netfilter::Netfilter;
-
-/// The first protocol version whose hosts relay misdirected packets. An older host would accept both copies of a frame
-/// that the switch has flooded and another host has relayed, so nothing is relayed while one is alive.
-const FIRST_VERSION: u8 = 9;
 
 /// What the kernel has been told so far.
 #[derive(Default)]
@@ -37,7 +34,7 @@ impl Misdirected {
             return;
         }
         macs.insert(MacAddr(path.mac));
-        if peers.iter().any(|name| node.protocol_version(name) < FIRST_VERSION) {
+        if peers.iter().any(|name| !node.supports(name, Capability::MisdirectedRelay)) {
             macs.clear();
         }
         if self.relaying.as_ref() != Some(&macs) {

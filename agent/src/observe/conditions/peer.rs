@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use onemac_core::probe_results::Fault;
-use onemac_decisions::faults::EncodedFault;
+use onemac_core::report::EncodedFault;
 
 use super::text::Text;
 use super::{ClientFault, Condition};

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use super::super::testing::{NOW, OUR_CONFIG, host, ms, peer, report, set};
 use super::super::{Node, Phase};
 use super::*;
-use crate::report::{HostState, ReceivedReport, ReportExtension, Stamp};
+use crate::report::{Details, HostState, ReceivedReport, Stamp};
 use crate::slices::SliceSet;
 
 const OTHER: ConfigId = ConfigId([9; 16]);
@@ -102,10 +102,8 @@ fn waits_for_hosts_not_listed_in_config() {
         node.phase = Phase::Joining { since: NOW };
         node
     };
-    let hears = |node: &mut Node, name: &str, seq, state, protocol_version| {
-        node.membership
-            .extensions
-            .insert(name.into(), ReportExtension { protocol_version, ..ReportExtension::empty() });
+    let hears = |node: &mut Node, name: &str, seq, state, protocol| {
+        node.membership.details.insert(name.into(), Details { protocol, ..Details::UNKNOWN });
         let stamp = Stamp { incarnation: 1, seq };
         let report = Arc::new(Report::minimal(name.into(), stamp, OTHER, state));
         node.handle_report(NOW, ReceivedReport { report, stamp, acknowledged: None });

@@ -2,7 +2,7 @@ use alloc::sync::Arc;
 
 use super::super::testing::{NOW, actions, host, ms, peer};
 use super::*;
-use crate::report::ReportExtension;
+use crate::report::Details;
 
 /// Returns the lease expiry time that the acknowledgements justify, in milliseconds from now.
 fn proven(node: &Node) -> Option<i64> {
@@ -51,15 +51,13 @@ fn lease_expires_before_any_peer_can_take_over() {
 #[test]
 fn majority_lease_needs_acks_from_peers_that_can_take_over_alone() {
     let cases = [(8, false, 0, 800), (8, true, 0, 100), (8, true, 400, 800), (7, false, 0, 100)];
-    for (protocol_version, candidate, heard_ago, until) in cases {
+    for (protocol, candidate, heard_ago, until) in cases {
         let mut node = host(&["a", "c"]);
-        node.membership
-            .extensions
-            .insert("a".into(), ReportExtension { protocol_version, ..ReportExtension::default() });
+        node.membership.details.insert("a".into(), Details { protocol, ..Details::UNKNOWN });
         let a = peer(&mut node, "a");
         (a.basis, a.heard) = (Some(NOW - ms(700)), NOW - ms(heard_ago));
         Arc::make_mut(&mut a.report).candidate = candidate;
-        assert_eq!(proven(&node), Some(until), "{protocol_version}, {candidate}, heard {heard_ago} ms ago");
+        assert_eq!(proven(&node), Some(until), "{protocol}, {candidate}, heard {heard_ago} ms ago");
         // Exactly half of the hosts is not a majority.
         let mut node = host(&["a", "c", "d"]);
         for name in ["a", "c"] {

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use super::super::testing::{NOW, host, ms, peer, report, set};
 use super::*;
-use crate::report::ReportExtension;
+use crate::report::Details;
 
 fn leaves(node: &Node) -> Leave {
     match node.phase {
@@ -68,14 +68,11 @@ fn marks_last_resort_hosts_only_if_all_peers_support_it() {
     report(&mut node, "c").weight = 0;
     node.drained.insert("dns".into());
     node.agreement.stale = true;
-    node.membership.extensions.clear();
+    node.membership.details.clear();
     node.update_view();
     assert_eq!(marked(&node), [""; 0], "the others speak protocol 7");
     for name in ["a", "c"] {
-        node.membership.extensions.insert(
-            name.into(),
-            ReportExtension { protocol_version: SERVES_LAST, ..ReportExtension::empty() },
-        );
+        node.membership.details.insert(name.into(), Details { protocol: 8, ..Details::UNKNOWN });
     }
     node.agreement.stale = true;
     node.update_view();

@@ -291,11 +291,11 @@ fn listening_starts_after_kernel_reset_and_restarts_on_first_frame() {
 }
 
 /// A gap of one heartbeat interval is not a stall. Beyond one and a half intervals, the host discounts the time without
-/// frames and reads its sockets before sending. After half a lease, it waits longer in order to catch up.
+/// frames and reads its sockets before sending. After a pause, it sends its promise at once.
 #[test]
 fn stall_does_not_count_as_peer_silence() {
     for (gap, since, ears, speaks) in
-        [(100, -500, -500, 0), (150, -450, -500, 0), (151, -449, -449, 35), (900, 0, 0, 125)]
+        [(100, -500, -500, 0), (150, -450, -500, 0), (151, -449, -449, 35), (900, 0, 0, 0)]
     {
         let mut node = host(&["a", "c"]);
         let before = NOW - ms(500);

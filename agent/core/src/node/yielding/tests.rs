@@ -1,5 +1,6 @@
 use super::super::testing::{NOW, host, ms, peer, report};
 use super::*;
+use crate::delivery::PerVersion;
 use crate::grade::Answered;
 
 const ANSWERED: Answered = PerVersion { v4: Some(true), v6: None };
@@ -17,7 +18,9 @@ enum Decision {
 fn graded(peers: &[&str], own: Answered, theirs: Answered) -> Node {
     let mut node = host(peers);
     let grade = Grade { probes: theirs, ..Grade::default() };
-    node.membership.grades = peers.iter().map(|name| ((*name).into(), grade)).collect();
+    for details in node.membership.details.values_mut() {
+        details.grade = grade;
+    }
     node.set_probes(NOW, ProbeState { answered: own, ..ProbeState::default() });
     node.update_connectivity(NOW, false);
     node
@@ -83,7 +86,7 @@ fn silent_peer_counts_for_as_long_as_the_evidence_allows() {
 #[test]
 fn quorum_leaves_if_the_better_peer_is_out_of_the_view() {
     let mut node = graded(&["a", "c"], FAILING, ANSWERED);
-    node.membership.grades.insert("c".into(), Grade { probes: FAILING, ..Grade::default() });
+    node.membership.details.get_mut("c").unwrap().grade.probes = FAILING;
     assert_eq!([1999, 2000].map(|at| decision(&mut node, at, &["c"])), [Decision::Serves, Decision::Leaves]);
 }
 
@@ -128,9 +131,9 @@ fn previous_release_counts_while_it_serves_and_its_router_replies() {
         (HostState::Joining, true, Decision::Serves),
     ] {
         let mut node = graded(&["a"], FAILING, UNKNOWN);
-        let extension = node.membership.extensions.get_mut("a").unwrap();
-        (extension.protocol_version, extension.probe_results.routers) =
-            (9, [("192.0.2.1".into(), replies)].into());
+        let details = node.membership.details.get_mut("a").unwrap();
+        details.probe_results.routers = [("192.0.2.1".into(), replies)].into();
+        *details = details.clone().limited_to(9);
         report(&mut node, "a").state = state;
         assert_eq!(decision(&mut node, 300, &[]), expected, "{state:?} {replies}");
     }
@@ -140,7 +143,7 @@ fn previous_release_counts_while_it_serves_and_its_router_replies() {
 fn grades_are_part_of_the_view_only_if_every_host_knows_them() {
     for (protocol_version, is_ranked) in [(9, false), (10, true)] {
         let mut node = host(&["a", "c"]);
-        node.membership.extensions.get_mut("c").unwrap().protocol_version = protocol_version;
+        node.membership.details.get_mut("c").unwrap().protocol = protocol_version;
         let before = node.vote();
         node.set_grade(Grade { is_held_down: true, ..Grade::default() });
         node.update_view();
@@ -152,7 +155,7 @@ fn grades_are_part_of_the_view_only_if_every_host_knows_them() {
 #[test]
 fn host_rejoins_on_steady_acknowledgements_unless_no_peer_serves() {
     for (lease_ms, state, after_ms) in
-        [(800, HostState::Serving, 1000), (3000, HostState::Serving, 3000), (800, HostState::Joining, 100)]
+        [(800, HostState::Serving, 1000), (3000, HostState::Serving, 3000), (800, HostState::Joining, 200)]
     {
         let mut node = host(&["a"]);
         (node.timing.lease, report(&mut node, "a").state) = (ms(lease_ms), state);
@@ -162,6 +165,7 @@ fn host_rejoins_on_steady_acknowledgements_unless_no_peer_serves() {
             decision(&mut node, *at, &["a"]);
             node.update_connectivity(NOW + ms(*at), true);
             node.handle_frame(NOW + ms(*at));
+            node.update_isolation(NOW + ms(*at));
             !node.is_isolated()
         };
         assert_eq!((100..9000).step_by(100).find(rejoins), Some(after_ms), "{lease_ms} {state:?}");

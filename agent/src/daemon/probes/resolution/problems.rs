@@ -76,9 +76,10 @@ impl HostResults<'_> {
     /// report the same fault are grouped.
     fn peer_faults(&self, me: &str, agent: &Agent) -> Vec<Condition> {
         let peers = self.hosts.iter().filter(|(host, _)| **host != me);
-        let reported = peers
-            .map(|(host, results)| (*host, ReportedFault::list(agent.faults.of_peer(host), &results.faults)));
-        ReportedFault::group(reported, &ReportedFault::list(&agent.faults.own, &[]))
+        let reported = peers.map(|(host, results)| {
+            (*host, ReportedFault::list(&agent.details_of(host).faults, &results.faults))
+        });
+        ReportedFault::group(reported, &ReportedFault::list(&agent.faults, &[]))
     }
 
     fn lost_routers(&self) -> Vec<ProbeFault> {

@@ -49,7 +49,7 @@ impl Detector<'_> {
     pub(super) fn differing_keys(&self, hosts: &[String]) -> Vec<String> {
         let agent = self.snapshot.agent;
         let keys = hosts.iter().flat_map(|host| {
-            differing_keys(&agent.configs.active_with_digests().keys, &agent.report_extension_for(host).keys)
+            differing_keys(&agent.configs.active_with_digests().keys, &agent.details_of(host).config_keys)
         });
         keys.collect::<BTreeSet<&str>>().into_iter().map(String::from).collect()
     }

@@ -1,0 +1,67 @@
+//! Everything that exists only because of earlier releases.
+//!
+//! The rules never compare protocol versions. Where a peer may be too old for one, they ask for a [`Capability`]. [`layout`] converts
+//! the fields of a report from the order in which releases added them, and [`recording`] converts the inputs in old recordings.
+
+pub mod layout;
+pub mod recording;
+
+/// The protocol version of release 0.1.0, whose reports have no [`Details`](crate::report::Details).
+pub const OLDEST_PROTOCOL: u8 = 7;
+
+/// Something that every host of this release does, but a host of an earlier one may not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Capability {
+    /// Gives notice before it takes over without a majority.
+    TakeoverNotice,
+    /// Lets a host that is leaving, drained or has weight 0 serve if no other can.
+    LastResort,
+    /// Waits for serving hosts that its config does not list.
+    UnlistedHosts,
+    /// Compares configs key by key, and ignores the keys that may differ between hosts.
+    ConfigKeys,
+    /// Accepts a config from `onemac apply`.
+    Apply,
+    /// Sends unsolicited ARP replies to show that its replies get through.
+    Proofs,
+    /// Exchanges the state of real servers with other directors.
+    RealServerMessages,
+    /// Compares the generations of configs.
+    Generations,
+    /// Reads faults as data, and does not need their text.
+    EncodedFaults,
+    /// Decrypts commands and their replies.
+    SealedMessages,
+    /// Counts only the client frames of the IP version whose delivery probes are missing.
+    DeliveryPerIpVersion,
+    /// Relays misdirected packets. Without this, it would accept both the flooded and the relayed copy of a frame.
+    MisdirectedRelay,
+    /// Sends its [`Grade`](crate::grade::Grade), and ranks hosts by it.
+    Grades,
+    /// Keeps a drain across a reboot.
+    PersistentDrain,
+    /// Syncs an applied config to disk before it replies.
+    DurableApply,
+}
+
+impl Capability {
+    /// Returns whether hosts with this protocol version have the capability.
+    pub fn is_in(self, protocol: u8) -> bool {
+        let first = match self {
+            Self::TakeoverNotice
+            | Self::LastResort
+            | Self::UnlistedHosts
+            | Self::ConfigKeys
+            | Self::Apply
+            | Self::Proofs
+            | Self::RealServerMessages => 8,
+            Self::Generations
+            | Self::EncodedFaults
+            | Self::SealedMessages
+            | Self::DeliveryPerIpVersion
+            | Self::MisdirectedRelay => 9,
+            Self::Grades | Self::PersistentDrain | Self::DurableApply => 10,
+        };
+        protocol >= first
+    }
+}

@@ -1,0 +1,37 @@
+//! Keeps the [`Details`] in the peers' reports, and provides this host's.
+
+use alloc::string::String;
+
+use super::Node;
+use crate::compat::Capability;
+use crate::report::{Details, PROTOCOL_VERSION};
+
+impl Node {
+    /// Returns the details for this host's reports, except the config keys and the faults, which the core does not know.
+    pub fn own_details(&self) -> Details {
+        Details {
+            protocol: PROTOCOL_VERSION,
+            generation: self.generation,
+            probe_results: self.probe_results.clone(),
+            grade: self.own_grade(),
+            ..Details::UNKNOWN
+        }
+    }
+
+    /// Returns the details in a peer's latest report.
+    pub fn details_of(&self, peer: &str) -> &Details {
+        static UNKNOWN: Details = Details::UNKNOWN;
+        self.membership.details.get(peer).unwrap_or(&UNKNOWN)
+    }
+
+    /// Returns whether a peer is known to have a capability.
+    pub fn supports(&self, peer: &str, capability: Capability) -> bool {
+        capability.is_in(self.details_of(peer).protocol)
+    }
+
+    pub(super) fn set_details(&mut self, peer: String, details: Details) {
+        let before = self.details_of(&peer);
+        self.agreement.stale |= (before.protocol, before.grade) != (details.protocol, details.grade);
+        self.membership.details.insert(peer, details);
+    }
+}
