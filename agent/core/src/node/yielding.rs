@@ -1,7 +1,7 @@
 //! Decides whether this host must yield because of its own network. It does so only to a peer with a better [`Grade`].
 //!
 //! A host yields in one of two ways. It hands its slices over by reporting a delivery failure ([`super::delivery`]), or it leaves the
-//! view ([`super::isolation`]). Both only give slices up, so a wrong grade cannot cause two owners. docs/internals/connectivity.md
+//! view ([`super::isolation`]). Both only give slices up, so a wrong grade cannot cause two owners. docs/internals/serving.md
 //! describes the rule.
 
 use core::time::Duration;
