@@ -79,7 +79,7 @@ def read_only_mounts(lab: Lab, host: Machine) -> None:
     host.run("podman secret create onemac /etc/onemac/secret.key")
     config = host.etc / "cluster.yaml"
     check = """{ type: exec, user: nobody, command: [/bin/sh, -c, 'test "$(id -u)" = 65534'] }"""
-    config.write_text(config.read_text().replace("secret.key", "/run/secrets/onemac").replace("{ type: http }", check))
+    config.write_text(config.read_text().replace("secret.key", "/run/secrets/onemac").replace("{ type: http, status: 200-499 }", check))
     host.run(typed(START.replace("--init", "--secret onemac")).replace(":/etc/onemac", ":/etc/onemac:ro"))
     lab.wait_until_served_by({host.name})
     mode = host.run("podman exec onemac ls -l /run/secrets/onemac")

@@ -2,6 +2,7 @@
 //! three hosts with the configuration from the guide, and is queried both through the VIPs and on the hosts' own
 //! addresses.
 
+mod generated_check;
 mod page;
 mod primary;
 mod program;

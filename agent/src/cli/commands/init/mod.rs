@@ -44,7 +44,8 @@ pub struct InitArgs {
     peer: Vec<Peer>,
     /// A service to check on each host: `web`, `dns`, or a TCP port. Repeat the option for more.
     ///
-    /// `web` covers ports 80 and 443, and checks HTTP on port 80. Without this option, the hosts share all ports and nothing is checked.
+    /// `web` covers ports 80 and 443, and accepts any HTTP status below 500 on port 80. `dns` sends a query that needs
+    /// no zone, over UDP and TCP. Without this option, the hosts share all ports and nothing is checked.
     #[arg(long, value_name = "SERVICE")]
     service: Vec<Preset>,
     /// How the VIP's traffic reaches the hosts; `relay` is for networks that do not flood.

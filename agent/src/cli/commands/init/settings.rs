@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 /// Everything that each host needs in order to write the same config file. The join token carries it, so a change to
-/// these types needs a new token prefix.
+/// the fields of these types needs a new token prefix.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     pub cluster: String,
@@ -43,16 +43,35 @@ pub struct Peer {
     pub interface: Option<String>,
 }
 
-/// The value of `--service`.
+/// The value of `--service`. A token carries the position of the variant, and must give the same file in every release,
+/// so a better check needs a new variant at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Preset {
+    /// [`Self::Http`] up to release 0.4.0, whose check fails on a 4xx status.
+    StrictHttp,
+    /// [`Self::Dns`] up to release 0.4.0, whose check only connects.
+    DnsPort,
+    Tcp(u16),
+    /// [`Self::Web`] of release 0.4.0, whose check fails on a 4xx status.
+    StrictWeb,
     /// A web server on port 80 only.
     Http,
-    Dns,
-    Tcp(u16),
     /// A web server on ports 80 and 443.
     Web,
+    Dns,
 }
+
+/// The check of a web server. certbot, for example, makes nginx return 404 unless the request names a site.
+const HTTP_CHECK: &str = "    # The request names no site, so a 404 counts as healthy. To test one site, replace `status` with `host: NAME`.
+    check: { type: http, status: 200-499 }
+";
+
+/// The check of any DNS server. Resolvers answer this query themselves (RFC 6303), whereas BIND sends one for `localhost`
+/// to the root servers unless it has that zone. Authoritative servers refuse it.
+const DNS_CHECK: &str =
+    "    # This tests that the server replies. To test its data too, use: { type: dns, query: example.org }
+    check: { type: dns, query: 1.0.0.127.in-addr.arpa, record: PTR, rcode: [NOERROR, NXDOMAIN, REFUSED] }
+";
 
 impl Settings {
     /// Returns the config file. It may be invalid, since names are not checked here.
@@ -86,8 +105,8 @@ impl Settings {
         }
         text += "\n# A host gets a service's clients only while its check passes. Other ports are shared without a check.\n";
         let (prefix, services) = match &self.services[..] {
-            [] if self.link.is_none() => ("# ", &[Preset::Http][..]),
-            [] => ("# ", &[Preset::Web][..]),
+            [] if self.link.is_none() => ("# ", &[Preset::StrictHttp][..]),
+            [] => ("# ", &[Preset::StrictWeb][..]),
             services => ("", services),
         };
         let services: String = services.iter().map(|service| service.to_yaml()).collect();
@@ -160,17 +179,23 @@ impl Preset {
     }
 
     fn to_yaml(self) -> String {
+        let http = "  - name: web\n    ports: [80]\n";
+        let web = "  - name: web\n    ports: [80, 443]\n    \
+                   # The check requests / on port 80. If it fails, the clients of both ports move.\n";
+        let dns = "  - name: dns\n    ports: [53]\n    protocols: [udp, tcp]\n";
         match self {
-            Preset::Web => "  - name: web\n    ports: [80, 443]\n    \
-                 # The check requests / on port 80. If it fails, the clients of both ports move.\n    \
-                 check: { type: http }\n"
-                .into(),
-            Preset::Http => "  - name: web\n    ports: [80]\n    check: { type: http }\n".into(),
-            Preset::Dns => "  - name: dns\n    ports: [53]\n    protocols: [udp, tcp]\n    \
-                 # A better check asks for a name that your server knows: { type: dns, query: example.org }\n    \
-                 check: { type: tcp }\n"
-                .into(),
-            Preset::Tcp(port) => format!("  - name: tcp-{port}\n    ports: [{port}]\n    check: {{ type: tcp }}\n"),
+            Preset::Http => format!("{http}{HTTP_CHECK}"),
+            Preset::Web => format!("{web}{HTTP_CHECK}"),
+            Preset::Dns => format!("{dns}{DNS_CHECK}"),
+            Preset::StrictHttp => format!("{http}    check: {{ type: http }}\n"),
+            Preset::StrictWeb => format!("{web}    check: {{ type: http }}\n"),
+            Preset::DnsPort => format!(
+                "{dns}    # A better check asks for a name that your server knows: {{ type: dns, query: example.org }}\n    \
+                 check: {{ type: tcp }}\n"
+            ),
+            Preset::Tcp(port) => {
+                format!("  - name: tcp-{port}\n    ports: [{port}]\n    check: {{ type: tcp }}\n")
+            }
         }
     }
 }
@@ -251,6 +276,14 @@ mod tests {
                 parse(&Settings { services: Preset::without_overlap(&requested), ..example() }).unwrap();
             let service = |port| service_at(&config, config.vips[0], onemac_config::Protocol::Tcp, port);
             assert_eq!([service(80), service(443)], ["web", of_https], "{options}");
+        }
+    }
+
+    #[test]
+    fn web_check_accepts_client_errors() {
+        for service in [Preset::Web, Preset::Http] {
+            let config = parse(&Settings { services: vec![service], ..example() }).unwrap();
+            assert!(config.to_yaml().contains("status: 200-499"), "{service:?}");
         }
     }
 

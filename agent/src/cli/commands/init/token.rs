@@ -37,8 +37,8 @@ pub fn decode(token: &str) -> Result<(Settings, Secret)> {
     };
     decoded.map(|(settings, secret)| (settings, Secret::from_bytes(secret))).ok_or_else(|| {
         usage!(
-            "the join token is incomplete or damaged; copy it again, or copy the config file and the secret from the \
-             first host with `scp -p`"
+            "the join token is incomplete or damaged, or comes from a newer release; copy it again, or copy the config \
+             file and the secret from the first host with `scp -p`"
         )
     })
 }
@@ -82,7 +82,29 @@ mod tests {
         bytes.extend([7; 32]);
         bytes.extend(checksum(&bytes));
         let (settings, _) = decode(&format!("onemac1_{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))).unwrap();
-        assert_eq!(settings.to_yaml("secret.key"), include_str!("joined-0.3.0.yaml"));
+        assert_eq!(settings.to_yaml("secret.key"), include_str!("released/0.3.0.yaml"));
+    }
+
+    /// The binary of 0.4.0 printed these tokens and wrote these files, for clusters that never ran.
+    #[test]
+    fn tokens_of_release_0_4_give_the_same_files() {
+        let released = [
+            (
+                "onemac2_BG1haW4BAMAAAlABGJE-AgFhAMAAAgsEZXRoMAFiAMAAAgwEZXRoMAMDAQIZAQd1bmljYXN0w9Mqu_hdamZgXHDwUR_wBCe4kpuuqDAVq_h82UEXO8-Twxtj",
+                include_str!("released/0.4.0-services.yaml"),
+            ),
+            (
+                "onemac2_BG1haW4BAMAAAlABGJE-AgFhAMAAAgsEZXRoMAFiAMAAAgwEZXRoMAIAArsDAQd1bmljYXN0NN8d1f0fdUKEIttQCmpODbMJWb9OS9ueQkaFqlCwqg9bvmVn",
+                include_str!("released/0.4.0-https.yaml"),
+            ),
+            (
+                "onemac2_BG1haW4BAMAAAlABGJE-AgFhAMAAAgsEZXRoMAFiAMAAAgwEZXRoMAABB3VuaWNhc3R0V4ieXyDPkakK9lvqdsUK558fQhWsV139h0n3Kviea6zUE2k",
+                include_str!("released/0.4.0-plain.yaml"),
+            ),
+        ];
+        for (token, file) in released {
+            assert_eq!(decode(token).unwrap().0.to_yaml("secret.key"), file);
+        }
     }
 
     #[test]
