@@ -1,6 +1,7 @@
 //! Tests active/standby services: roles and their hooks, switchovers, and tracked links.
 
 mod active_checks;
+mod background;
 mod hooks;
 mod links;
 mod published_ports;
