@@ -1,7 +1,6 @@
 //! Checks this machine against its host entry in a configuration: files, interfaces, addresses and firewall.
 
 use std::net::{IpAddr, UdpSocket};
-use std::path::Path;
 
 use onemac_config::{Backends, Engine};
 use onemac_core::delivery::{IpVersion, PerVersion};
@@ -9,7 +8,7 @@ use onemac_ipvs::Ipvs;
 
 use super::site::Site;
 use super::unit::Unit;
-use super::{Report, commands, firewall, keepalived, machine, rehearsal};
+use super::{Report, commands, files, firewall, keepalived, machine, rehearsal};
 use crate::config::instance::names;
 use crate::config::secret::Secrets;
 use crate::config::setup;
@@ -46,9 +45,9 @@ pub async fn check_running_agent(report: &mut Report, status: &Status) {
 
 impl Site<'_> {
     pub async fn check(&self, report: &mut Report) {
-        self.check_secret(report);
-        self.check_ipvs(report);
         let unit = Unit::read();
+        files::check(report, self, unit.as_ref());
+        self.check_ipvs(report);
         commands::check(report, self, unit.as_ref());
         if self.agent.is_none() {
             let is_migration = keepalived::manages(&self.config.vips);
@@ -123,24 +122,6 @@ impl Site<'_> {
                 error.to_string(),
                 "run `modprobe ip_vs` or install the distribution's standard kernel, or use `engine: nft` \
                  with a `scheduler` that it supports",
-            ),
-        }
-    }
-
-    fn check_secret(&self, report: &mut Report) {
-        let path = setup::secret_path(self.file, self.config);
-        match Secrets::load(&path) {
-            Ok(_) => report.good(
-                format!("the secret file {} is valid, and has safe permissions", path.display()),
-                "anyone who knows the secret can join the cluster and take over clients",
-            ),
-            Err(error) if is_forbidden(&path) => {
-                report.note("the secret was not checked", error.to_string(), "run `onemac doctor` as root");
-            }
-            Err(error) => report.bad(
-                "the secret cannot be used",
-                error.to_string(),
-                format!("copy the cluster's secret to {}, with mode 0600", path.display()),
             ),
         }
     }
@@ -234,7 +215,7 @@ impl Site<'_> {
                 super::relay::check(report, agent);
             }
         }
-        firewall::check(report, self, service, links).await;
+        firewall::check(report, self, service, links, firewall::Ports::All).await;
     }
 
     fn report_default_routes(&self, report: &mut Report, found: PerVersion<bool>) {
@@ -392,8 +373,4 @@ impl Site<'_> {
         }
         machine::report_trial(report, trial::run(wanted, hosts));
     }
-}
-
-fn is_forbidden(path: &Path) -> bool {
-    std::fs::File::open(path).is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
 }

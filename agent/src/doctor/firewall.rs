@@ -14,12 +14,17 @@ use super::site::Site;
 use super::{Report, listeners};
 use crate::config::setup;
 use crate::kernel::link::{Links, ServiceInterface};
-use crate::observe::conditions::{FirewallFault, Traffic};
+use crate::observe::conditions::{DropDetails, FirewallFault, Traffic};
 use crate::util::error::Failure;
 
 /// IPv4 and IPv6 client addresses that no rule should mention, taken from the documentation ranges (RFC 5737 and 3849).
 const CLIENT: (Ipv4Addr, Ipv6Addr) =
     (Ipv4Addr::new(203, 0, 113, 1), Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1));
+
+/// Limits [`Ports::InUse`] for each service and protocol, because the agent repeats its test every minute.
+const MAX_PORTS_IN_USE: usize = 64;
+/// A service with more ports than this stands for "everything else", and a firewall is expected to close most of them.
+const CATCH_ALL_PORTS: usize = 60_000;
 
 /// A packet to evaluate against the firewall rules, and the traffic that it represents.
 struct TestPacket {
@@ -27,7 +32,21 @@ struct TestPacket {
     packet: Packet,
 }
 
-pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceInterface, links: &Links) {
+/// Which ports of each service to test.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Ports {
+    All,
+    /// The first one, and those on which a server listens. A closed port that nothing uses must not raise an alarm.
+    InUse,
+}
+
+pub async fn check(
+    report: &mut Report,
+    site: &Site<'_>,
+    service: &ServiceInterface,
+    links: &Links,
+    ports: Ports,
+) {
     // Reading the ruleset can be slow, so avoid blocking the other tasks on this thread.
     let read = spawn_blocking(|| Netfilter::open().and_then(|mut netfilter| netfilter.firewall())).await;
     let firewall = match read.map_err(Failure::failed).and_then(|read| read.map_err(Failure::failed)) {
@@ -43,7 +62,7 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceInterf
     };
     let gossip = gossip(site, gossip_device);
     let device = (service.index, service.name.clone());
-    let mut services = services(site, &device);
+    let mut services = services(site, &device, ports);
     // Packets for a container's published port are forwarded, so the input rules do not apply to them.
     services.retain(|TestPacket { packet, .. }| {
         let client = if packet.to.is_ipv4() { CLIENT.0.into() } else { CLIENT.1.into() };
@@ -71,18 +90,31 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceInterf
 /// Reports the packets that the firewall is certain to drop. Returns `true` if there are none.
 fn report_drops(report: &mut Report, firewall: &Firewall, tests: &[TestPacket]) -> bool {
     let mut open = true;
-    for TestPacket { traffic, packet } in tests {
-        let Outcome::Dropped { by } = firewall.evaluate(packet) else { continue };
-        open = false;
-        let fault = FirewallFault::Drops {
-            traffic: traffic.clone(),
-            protocol: packet.protocol.name().into(),
-            to: (packet.to, packet.port),
-            interface: packet.interface.1.clone(),
-            tracked: packet.tracked,
-        };
-        let way = if packet.is_reply { "out" } else { "in" };
-        report.firewall_fault(fault, format!("no rule in chain `{by}` lets these packets {way}"));
+    let differ_in_port = |a: &TestPacket, b: &TestPacket| {
+        (&a.traffic, a.packet.protocol, a.packet.to) == (&b.traffic, b.packet.protocol, b.packet.to)
+    };
+    for group in tests.chunk_by(differ_in_port) {
+        let TestPacket { traffic, packet } = &group[0];
+        let outcomes: Vec<(u16, Outcome)> =
+            group.iter().map(|test| (test.packet.port, firewall.evaluate(&test.packet))).collect();
+        for range in outcomes.chunk_by(|(port, a), (next, b)| port.checked_add(1) == Some(*next) && a == b) {
+            let [(port, Outcome::Dropped { by }), rest @ ..] = range else { continue };
+            open = false;
+            let fault = FirewallFault::Drops {
+                traffic: traffic.clone(),
+                protocol: packet.protocol.name().into(),
+                to: (packet.to, *port),
+                interface: packet.interface.1.clone(),
+                tracked: packet.tracked,
+                details: DropDetails {
+                    last_port: rest.last().map(|(last, _)| *last),
+                    is_further_port: !packet.is_reply && *port != packet.port,
+                    is_firewalld: by.starts_with("inet firewalld "),
+                },
+            };
+            let way = if packet.is_reply { "out" } else { "in" };
+            report.firewall_fault(fault, format!("no rule in chain `{by}` lets these packets {way}"));
+        }
     }
     open
 }
@@ -140,9 +172,9 @@ fn uses_input_chain(service: &onemac_config::Service, host: &str) -> bool {
     service.mode != Mode::Off && is_listed && !forwarded
 }
 
-/// Returns the test packets for each service. For each protocol and address family, only the service's first port is
-/// tested.
-fn services(site: &Site<'_>, interface: &(u32, String)) -> Vec<TestPacket> {
+/// Returns the test packets for each service, protocol, address family and port, in this order.
+fn services(site: &Site<'_>, interface: &(u32, String), which: Ports) -> Vec<TestPacket> {
+    let listening = (which == Ports::InUse).then(listeners::Listening::read);
     let mut tests = Vec::new();
     for Service { name, ports, vips, .. } in setup::kernel_services(site.config) {
         if !site.config.service(&name).is_none_or(|service| uses_input_chain(service, &site.host.name)) {
@@ -150,23 +182,31 @@ fn services(site: &Site<'_>, interface: &(u32, String)) -> Vec<TestPacket> {
         }
         let vips = if vips.is_empty() { site.config.vips.clone() } else { vips };
         for protocol in [Protocol::Udp, Protocol::Tcp] {
-            let port = ports.iter().flatten().find(|(of, _)| *of == protocol).map(|(_, port)| *port);
-            let Some(port) = port else { continue };
+            let listed: Vec<u16> =
+                ports.iter().flatten().filter(|(of, _)| *of == protocol).map(|(_, port)| *port).collect();
+            if listed.is_empty() || listed.len() > CATCH_ALL_PORTS {
+                continue;
+            }
+            let tracked = is_tracked(site.config, &name, protocol);
             for vip in first_of_each_family(&vips) {
-                let tracked = is_tracked(site.config, &name, protocol);
-                let interface = interface.clone();
-                tests.push(TestPacket {
+                let mut tested = listed.clone();
+                if let Some(listening) = &listening {
+                    let in_use = listening.ports(config_protocol(protocol), vip);
+                    tested.retain(|port| *port == listed[0] || in_use.contains(port));
+                    tested.truncate(MAX_PORTS_IN_USE);
+                }
+                tests.extend(tested.into_iter().map(|port| TestPacket {
                     traffic: Traffic::Requests { service: name.clone() },
                     packet: Packet {
                         is_reply: false,
-                        interface,
+                        interface: interface.clone(),
                         from: None,
                         to: vip,
                         protocol,
                         port,
                         tracked,
                     },
-                });
+                }));
             }
         }
     }
@@ -211,11 +251,7 @@ fn check_published(report: &mut Report, site: &Site<'_>, interface: &(u32, Strin
         for (vip, port) in
             first_of_each_family(&config.vips).flat_map(|vip| ports.iter().map(move |p| (vip, *p)))
         {
-            let of_config = match protocol {
-                Protocol::Tcp => onemac_config::Protocol::Tcp,
-                Protocol::Udp => onemac_config::Protocol::Udp,
-            };
-            let name = setup::service_at(config, vip, of_config, port);
+            let name = setup::service_at(config, vip, config_protocol(protocol), port);
             let service = config.service(name);
             let is_tracked = tracked
                 .entry((name, protocol.number()))
@@ -259,6 +295,13 @@ fn check_published(report: &mut Report, site: &Site<'_>, interface: &(u32, Strin
             why,
             "if it should be, add a service with that port and `track: always` to the config file",
         );
+    }
+}
+
+fn config_protocol(protocol: Protocol) -> onemac_config::Protocol {
+    match protocol {
+        Protocol::Tcp => onemac_config::Protocol::Tcp,
+        Protocol::Udp => onemac_config::Protocol::Udp,
     }
 }
 

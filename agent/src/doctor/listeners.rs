@@ -50,6 +50,20 @@ impl Listener {
     }
 }
 
+/// The listening sockets in the network namespace of this process.
+pub struct Listening(Vec<Listener>);
+
+impl Listening {
+    pub fn read() -> Self {
+        Listening(read(None))
+    }
+
+    /// Returns the ports on which a server receives packets for this VIP.
+    pub fn ports(&self, protocol: Protocol, vip: IpAddr) -> BTreeSet<u16> {
+        self.0.iter().filter(|it| it.protocol == protocol && it.accepts(vip)).map(|it| it.port).collect()
+    }
+}
+
 /// Returns a warning for each problem with this host's servers. `agent` is the PID of a process in their network
 /// namespace, or `None` for the current process.
 pub fn check(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Vec<ServerFault> {

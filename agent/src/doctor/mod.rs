@@ -7,6 +7,7 @@ mod cluster;
 mod commands;
 mod config;
 mod dnsmasq;
+mod files;
 mod firewall;
 mod keepalived;
 mod listeners;
@@ -115,7 +116,7 @@ pub async fn firewall_failures(
     links: &Links,
 ) -> Vec<FirewallFault> {
     let mut report = Report::default();
-    firewall::check(&mut report, site, service, links).await;
+    firewall::check(&mut report, site, service, links, firewall::Ports::InUse).await;
     report.findings.into_iter().filter_map(|finding| finding.firewall).collect()
 }
 

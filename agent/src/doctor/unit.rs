@@ -29,6 +29,9 @@ const SANDBOX: [&str; 15] = [
 ];
 /// Settings whose assignments add up until an empty one resets them. For all others, the last assignment counts.
 const LISTS: [&str; 7] = ["Paths", "Filter", "Families", "Architectures", "Allow", "Deny", "BoundingSet"];
+/// Settings of the shipped unit, and the directories that they hide.
+const HIDDEN: [(&str, &[&str]); 2] =
+    [("ProtectHome=true", &["/home", "/root", "/run/user"]), ("PrivateTmp=true", &["/tmp", "/var/tmp"])];
 
 /// The installed unit, with its drop-ins applied.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -39,6 +42,8 @@ pub struct Unit {
     pub has_drop_in: bool,
     /// The `PATH` that the unit sets, if any.
     path: Option<String>,
+    /// Whether `User=` names someone other than root.
+    has_other_user: bool,
 }
 
 /// Returns the `PATH` that the agent gives to commands. Without a unit, it is assumed to be started from this shell.
@@ -69,7 +74,20 @@ impl Unit {
         !self.has_drop_in && !self.restrictions.is_empty()
     }
 
-    fn parse(text: &str) -> Self {
+    /// Whether the agent runs as root, but without the capabilities that override file permissions.
+    pub fn is_restricted_root(&self) -> bool {
+        let sets = || self.restrictions.iter().filter_map(|it| it.strip_prefix("CapabilityBoundingSet="));
+        let allowed = || sets().filter(|set| !set.starts_with('~'));
+        !self.has_other_user && allowed().next().is_some() && !allowed().any(|set| set.contains("CAP_DAC_"))
+    }
+
+    /// Returns the directory above a file that the sandbox of the shipped unit hides, unless that has been changed.
+    pub fn hidden_directory(&self, file: &Path) -> Option<&'static str> {
+        let in_effect = HIDDEN.iter().filter(|(setting, _)| self.restrictions.iter().any(|it| it == setting));
+        in_effect.flat_map(|(_, directories)| directories.iter().copied()).find(|it| file.starts_with(it))
+    }
+
+    pub(super) fn parse(text: &str) -> Self {
         let (mut unit, mut environment_files) = (Unit::default(), String::new());
         for (key, value) in text.lines().filter_map(|line| line.split_once('=')) {
             let (key, value) = (key.trim(), value.trim());
@@ -77,6 +95,8 @@ impl Unit {
                 key == "Environment" && value.contains(&format!("{}={}", UNRESTRICTED.0, UNRESTRICTED.1));
             if key == "Environment" {
                 unit.path = assigned_path(value.split_whitespace()).or(unit.path);
+            } else if key == "User" {
+                unit.has_other_user = !matches!(value, "" | "root" | "0");
             } else if key == "EnvironmentFile" {
                 environment_files +=
                     &(fs::read_to_string(value.trim_start_matches('-')).unwrap_or_default() + "\n");

@@ -95,6 +95,28 @@ fn doctor_passes_healthy_cluster_and_reports_faults() -> Result<()> {
     ensure_finding(stopped?, &["the agent does not respond", "systemctl restart"])
 }
 
+/// The agent leaves out closed ports without a server, such as 443 on a site that has no certificate yet.
+#[test]
+#[ignore = "needs root"]
+fn firewall_is_tested_for_every_port() -> Result<()> {
+    let mut plan = Plan::hosts(1).lease("3s");
+    plan.config.more = "services: [{ name: web, ports: [80, 443, 8000-8100] }]\n".into();
+    let lab = Lab::build(&plan)?;
+    let host = lab.host(1);
+    let rules =
+        "table inet f { chain i { type filter hook input priority 0; tcp dport { 443, 8050-8059 } drop; }; }";
+    host.netns().run("nft", &[rules])?;
+    let found = before_start(host)?;
+    ensure!(bad(&found.1).len() == 4, "expected two findings for each VIP: {:#}", found.1);
+    ensure_finding(found.clone(), &["tcp dport 443`"])?;
+    ensure_finding(found, &["tcp dport 8050-8059`"])?;
+
+    let _server = host.start_server(8055)?;
+    host.start_agent()?;
+    let warns = || Ok(host.status()?["warnings"].to_string().contains("tcp dport 8055`"));
+    lab.wait_until("a warning about the port that has a server", 3 * PATIENCE, warns).map(drop)
+}
+
 /// Operators run the doctor only after something has gone wrong, so the agent must warn on its own.
 #[test]
 #[ignore = "needs root"]

@@ -207,7 +207,18 @@ impl Firewall for Firewalld {
         Ok(firewalld)
     }
 
-    fn open(&self, _: &Host) -> Result<()> {
+    /// Follows the doctor's advice on the first host, and the manual on the others.
+    fn open(&self, host: &Host) -> Result<()> {
+        if host.name() == "h1" {
+            let file = host.dir().join(WITH_DNS).display().to_string();
+            let report = host.onemac(&["doctor", "--json", &file, "--host", "h1"])?.stdout;
+            let mut commands: Vec<&str> =
+                report.split('`').filter(|it| it.starts_with("firewall-cmd ")).collect();
+            // This puts `--reload` last.
+            commands.sort_unstable();
+            commands.dedup();
+            return self.files.run("sh", &["-ec", &commands.join("\n")]).map(drop);
+        }
         self.cmd(&["--zone=public", "--add-service=dns"])?;
         self.cmd(&["--permanent", "--zone=public", "--add-service=dns"]).map(drop)
     }
@@ -306,13 +317,16 @@ fn ensure_reload_is_harmless(lab: &Lab, host: &Host, reload: impl Fn() -> Result
     bail!("{} never stayed as it was for a reload", host.name())
 }
 
+/// The config file that [`ensure_doctor_says`] writes on the first host.
+const WITH_DNS: &str = "with-dns.yaml";
+
 /// Checks that `onemac doctor` understands this firewall's rules. It must report whether DNS is blocked, and that
 /// gossip is allowed.
 fn ensure_doctor_says(lab: &Lab, closed: bool) -> Result<()> {
     let host = lab.host(1);
     let mut config = lab.config().clone();
     config.more = "services:\n  - { name: dns, ports: [53], protocols: [udp, tcp] }\n".into();
-    let file = host.dir().join("with-dns.yaml");
+    let file = host.dir().join(WITH_DNS);
     std::fs::write(&file, config.to_string())?;
     let said = host.onemac(&["doctor", &file.display().to_string(), "--host", "h1"])?.stdout;
     for protocol in ["udp", "tcp"] {

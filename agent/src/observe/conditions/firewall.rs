@@ -12,9 +12,28 @@ use super::text::Text;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FirewallFault {
     /// The rules drop `traffic`. `to` is the local address and port, and `tracked` is set if conntrack sees the packets.
-    Drops { traffic: Traffic, protocol: String, to: (IpAddr, u16), interface: String, tracked: bool },
+    Drops {
+        traffic: Traffic,
+        protocol: String,
+        to: (IpAddr, u16),
+        interface: String,
+        tracked: bool,
+        #[serde(skip)]
+        details: DropDetails,
+    },
     /// VIP traffic to these ports, such as `80/tcp`, bypasses conntrack and therefore a container's DNAT rule.
     PublishedPortsUntracked { ports: Vec<String> },
+}
+
+/// What only the host with the firewall knows about dropped packets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DropDetails {
+    /// The end of the range, if the following ports are blocked too.
+    pub last_port: Option<u16>,
+    /// Whether the port is not the first of its service, which may therefore be working otherwise.
+    pub is_further_port: bool,
+    /// Whether the rules are firewalld's, which does not let other programs change them.
+    pub is_firewalld: bool,
 }
 
 /// Packets that a firewall must accept.
@@ -29,32 +48,47 @@ impl FirewallFault {
     /// Returns the service whose clients are all dropped, if any.
     pub fn blocked_service(&self) -> Option<&String> {
         match self {
-            Self::Drops { traffic: Traffic::Requests { service }, .. } => Some(service),
+            Self::Drops { traffic: Traffic::Requests { service }, details, .. }
+                if !details.is_further_port =>
+            {
+                Some(service)
+            }
             _ => None,
         }
     }
 
     pub fn text(&self) -> Text {
         match self {
-            Self::Drops { traffic, protocol, to: (address, port), interface, tracked } => {
+            Self::Drops { traffic, protocol, to: (address, port), interface, tracked, details } => {
+                let ports = details.last_port.map_or(port.to_string(), |last| format!("{port}-{last}"));
                 let packets = match traffic {
                     Traffic::Gossip { host, from } => {
                         format!("gossip from {host} ({from} to {})", SocketAddr::new(*address, *port))
                     }
                     Traffic::Requests { service } => {
-                        format!("every client of {service} ({protocol} {port} at {address})")
+                        format!("every client of {service} ({protocol} {ports} at {address})")
                     }
-                    Traffic::Replies => format!("the replies to clients of {protocol} {port} at {address}"),
-                };
-                let rule = match traffic {
-                    Traffic::Replies => format!("{protocol} sport {port}"),
-                    _ => format!("iifname \"{interface}\" {protocol} dport {port}"),
+                    Traffic::Replies => format!("the replies to clients of {protocol} {ports} at {address}"),
                 };
                 let states =
                     if *tracked { "" } else { ", without `ct state new`: these packets are untracked" };
+                let mut fix = match traffic {
+                    Traffic::Replies => format!("add a rule that accepts `{protocol} sport {ports}`{states}"),
+                    // An interface without a zone gives an empty name, which stands for the default zone.
+                    _ if details.is_firewalld => format!(
+                        "run `firewall-cmd --permanent --add-port={ports}/{protocol} \
+                         --zone=$(firewall-cmd --get-zone-of-interface={interface})` and `firewall-cmd --reload`"
+                    ),
+                    _ => format!(
+                        "add a rule that accepts `iifname \"{interface}\" {protocol} dport {ports}`{states}"
+                    ),
+                };
+                if details.is_further_port {
+                    fix += &format!("; or, if no client needs it, remove {ports} from the service's `ports`");
+                }
                 Text::new(
                     format!("the firewall of this host drops {packets}"),
-                    format!("add a rule that accepts `{rule}`{states}; see docs/reference/firewalls.md"),
+                    format!("{fix}; see docs/reference/firewalls.md"),
                 )
             }
             Self::PublishedPortsUntracked { ports } => Text::new(

@@ -36,7 +36,7 @@ pub use onemac_decisions::unhealthy::Unhealthy;
 pub use self::client::{ClientFault, Ipv6Fault, LocalConflict};
 pub use self::codes::Code;
 use self::codes::{cluster, config, network, service};
-pub use self::firewall::{FirewallFault, Traffic};
+pub use self::firewall::{DropDetails, FirewallFault, Traffic};
 pub use self::hold::HoldContext;
 pub use self::kernel::KernelFault;
 pub use self::local::{LocalFault, RecordingFailure};

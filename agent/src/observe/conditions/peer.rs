@@ -102,7 +102,14 @@ mod tests {
         let firewall = |first| Firewall { first, others: 2, blocked_services: Vec::new() };
         let drops = |traffic| {
             let (protocol, interface) = ("udp".into(), name());
-            firewall(FirewallFault::Drops { traffic, protocol, to: (vip, 53), interface, tracked: true })
+            firewall(FirewallFault::Drops {
+                traffic,
+                protocol,
+                to: (vip, 53),
+                interface,
+                tracked: true,
+                details: Default::default(),
+            })
         };
         let lost = |missing| ReturnPathLost { is_ipv6: true, interface: name(), missing };
         let dropped = |cause| RelayedPacketsDropped { cause, hosts: vec![name()], services: Vec::new() };
