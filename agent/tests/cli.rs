@@ -300,7 +300,13 @@ fn import_produces_valid_config_and_reports_omissions() {
     assert!(run_ok(&["check", &dir.write("filled.yaml", &filled, 0o644)]).contains("1 VIP,"));
     let part = dir.write("part.rules", &format!("{table}--set 900 120 300\n"), 0o644);
     let out = onemac(&["import", "ipvsadm", &part]);
-    assert_eq!((out.status.code(), out.stdout), (Some(1), fs::read(&config).unwrap()));
+    let text = String::from_utf8_lossy(&out.stdout);
+    let (notes, rest): (String, String) =
+        text.split_inclusive('\n').partition(|line| line.contains("differs: "));
+    assert_eq!(
+        (out.status.code(), notes.lines().count(), rest),
+        (Some(1), 1, fs::read_to_string(&config).unwrap())
+    );
     assert!(String::from_utf8_lossy(&out.stderr).contains("part.rules:3: the timeouts"));
     assert!(run_err(2, &["import", "keepalived", &part]).contains("part.rules:"));
     assert!(run_err(2, &["import", "ipvsadm", &dir.file("none")]).contains("none"));

@@ -6,6 +6,8 @@
 mod active_standby;
 mod allocate;
 mod backends;
+mod gateways;
+mod header;
 mod merge;
 mod text;
 mod validate;
@@ -15,13 +17,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use onemac_config::{
-    AllFailed, Backends, Check, Engine, MAX_SERVICES, MAX_VIPS, Method, RoleHook, Service, address_fault,
+    AllFailed, Check, MAX_SERVICES, MAX_VIPS, RoleHook, Service, ServiceAddress, address_fault,
 };
 
 use crate::Imported;
 use crate::global_settings::GlobalSettings;
 use crate::lvs::{Target, VirtualService};
 use crate::notes::{ImportErrors, Note};
+use crate::subnet::common_bits;
 use allocate::Taken;
 use merge::Draft;
 pub(crate) use text::is_valid_interface;
@@ -83,6 +86,8 @@ pub(crate) struct VipGroup {
     /// The line of the sync group, if these VIPs fail over together with others.
     pub(crate) group: Option<usize>,
     pub(crate) addresses: Vec<IpAddr>,
+    /// The addresses on other interfaces that move with them.
+    pub(crate) further: Vec<ServiceAddress>,
     /// Indices of the hosts, most preferred first.
     pub(crate) order: Vec<usize>,
     /// Whether a preferred host takes the VIPs back when it recovers, and after what delay.
@@ -115,9 +120,6 @@ impl VipGroup {
 
 const ALL_DIRECTORS: &str = "`services`: every host is an active director. Ports of the VIP that have no virtual server are spread \
                              over the hosts too; to keep them on one host, add the service `{ name: default, mode: single }`";
-
-const CONNTRACK: &str = "`services`: `track: always` keeps NAT rules working for UDP, such as a container's published ports. On a busy \
-                         UDP server without such rules, remove it, so that queries do not fill the conntrack table";
 
 /// A service with its line number in the source file.
 type Built = (usize, Service);
@@ -205,15 +207,11 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
         }
         if keeps_rest || !holding.addresses.is_empty() {
             unknown.append(&mut holding.unknown);
+            placeholders.extend(active_standby::note_first_host(holding, &hosts));
         }
     }
     held.retain(|holding| !holding.addresses.is_empty());
-    if !held.is_empty() {
-        placeholders.push(Note::general(
-            "`services`: one host at a time serves each VIP, as with VRRP. For active-active, see the migration guide",
-        ));
-        placeholders.push(Note::general(CONNTRACK));
-    } else if let Some(rest) = rest {
+    if let Some(rest) = rest.filter(|_| held.is_empty()) {
         held.push(VipGroup { checks: Vec::new(), links: Vec::new(), all_failed: AllFailed::Serve, ..rest });
     }
     general.cuts_sessions = general.router && held.iter().any(VipGroup::is_tracked);
@@ -225,8 +223,7 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
         lost.push(Note::new(*line, what));
         built.truncate(MAX_SERVICES);
     }
-    note_missing_gateways(&built, &mut placeholders);
-    unused_gateways(&built, &gateways, &mut lost);
+    gateways::finalize(&mut built, &gateways, &mut placeholders, &mut lost);
     general.finalize(
         &built.iter().map(|(_, service)| service).collect::<Vec<_>>(),
         &mut placeholders,
@@ -237,24 +234,20 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
     });
     let mut seen = HashSet::new();
     placeholders.retain(|note| seen.insert(note.what.clone()));
-    let mut config =
-        text::ConfigText { port_offset, program, vips: vips.collect(), hosts, general, built, placeholders };
+    let mut config = text::ConfigText { port_offset, vips: vips.collect(), hosts, general, built };
     let yaml = validate::prune_until_valid(&mut config, &mut lost)?;
     lost.sort();
     lost.dedup();
     unknown.sort();
     unknown.dedup();
-    Ok(Imported { yaml, placeholders: config.placeholders, lost, unknown })
+    let mut imported = Imported { yaml, placeholders, lost, unknown };
+    imported.yaml.insert_str(0, &header::render(program, &imported));
+    Ok(imported)
 }
 
 /// Whether a VIP needs its prefix length. It does not if a host's own address is known to be in the same subnet.
 fn needs_route(vip: IpAddr, length: u8, hosts: &[Director]) -> bool {
-    let common_bits = |own: IpAddr| match (vip, own) {
-        (IpAddr::V4(vip), IpAddr::V4(own)) => (vip.to_bits() ^ own.to_bits()).leading_zeros(),
-        (IpAddr::V6(vip), IpAddr::V6(own)) => (vip.to_bits() ^ own.to_bits()).leading_zeros(),
-        _ => 0,
-    };
-    hosts.iter().filter_map(|host| host.address).all(|own| common_bits(own) < length.into())
+    hosts.iter().filter_map(|host| host.address).all(|own| common_bits(vip, own) < length)
 }
 
 /// Adds a note if a VIP is also a node's own address, as it is for a VRRP address owner.
@@ -381,36 +374,6 @@ fn vip_for_marks(
         ));
     }
     stand_ins
-}
-
-/// Prompts the operator to add a `gateway`. With NAT, replies must pass through the director that tracks the
-/// connection.
-fn note_missing_gateways(built: &[Built], placeholders: &mut Vec<Note>) {
-    let backends = built.iter().filter_map(|(_, service)| service.backends.as_ref());
-    let without: Vec<&Backends> =
-        backends.filter(|b| b.method == Method::Nat && b.gateway.is_none()).collect();
-    if !without.is_empty() {
-        let by_ipvs = without.iter().any(|backends| backends.effective_engine() == Engine::Ipvs);
-        let or = if by_ipvs { "" } else { "`snat: true`, or " };
-        placeholders.push(Note::general(format_args!(
-            "`backends`: with `method: nat`, replies must return through the director that forwarded the request. Add {or}`gateway` \
-             with the real servers' gateway address, which must not be in `vips`"
-        )));
-    }
-}
-
-/// Adds a note for each address on the real servers' network that no service uses as its `gateway`.
-fn unused_gateways(built: &[Built], gateways: &[(usize, IpAddr, String)], lost: &mut Vec<Note>) {
-    let used =
-        built.iter().filter_map(|(_, service)| Some(service.backends.as_ref()?.gateway.as_ref()?.address));
-    let used: HashSet<IpAddr> = used.collect();
-    for (line, address, device) in gateways.iter().filter(|(_, address, _)| !used.contains(address)) {
-        let what = format_args!(
-            "{address} on {device} is skipped: on the real servers' network, onemac shares only one address per service. If the \
-             servers use it as their gateway, enter it as the service's `gateway`"
-        );
-        lost.push(Note::new(*line, what));
-    }
 }
 
 /// Adds a note for each virtual service address that is not among the `named` VIPs. Does nothing if the file lists no

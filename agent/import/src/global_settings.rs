@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use onemac_config::{ConnectionSync, Engine, IpvsTimeouts, Service, Timing};
+use onemac_config::{ConnectionSync, Engine, IpvsTimeouts, Link, Service, Timing};
 
 use crate::notes::Note;
 
@@ -23,6 +23,8 @@ pub(crate) struct GlobalSettings {
     without_id: bool,
     /// Whether the VIPs are the clients' default gateway.
     pub(crate) router: bool,
+    /// The link mode, if one was chosen.
+    pub(crate) link: Option<Link>,
     /// Whether forwarded sessions must leave a failed router at once. `cut_connections` does not apply to them.
     pub(crate) cuts_sessions: bool,
     /// The longest pause of the master that VRRP rides out.
@@ -150,6 +152,12 @@ impl GlobalSettings {
     /// Formats the settings as lines of the config file.
     pub(crate) fn to_yaml(&self) -> String {
         let mut yaml = String::from(if self.router { "router: true\n" } else { "" });
+        if let Some(link) = self.link {
+            if link == Link::Relay {
+                yaml += "# As with keepalived, one host answers ARP with its own MAC address, so the switch need not flood.\n";
+            }
+            yaml += &format!("link: {link}\n");
+        }
         yaml += &self.timing_to_yaml();
         if let Some((_, ConnectionSync { interface, id })) = &self.sync {
             yaml += &format!("sync: {{ interface: \"{interface}\", id: {id} }}\n");

@@ -10,7 +10,10 @@ mod command;
 mod election;
 mod expand;
 mod gateway;
+mod hooked_servers;
 mod keywords;
+mod link;
+mod mail;
 mod nodes;
 mod notify;
 mod process;
@@ -23,14 +26,16 @@ mod vrrp;
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Display;
+use std::net::IpAddr;
 
-use onemac_config::ClientCertificate;
+use onemac_config::{ClientCertificate, Link};
 
 use crate::Imported;
 use crate::assemble::{Source, assemble};
 use crate::limits::{self, MAX_INSTANCES, Usage};
 use crate::notes::{ImportErrors, Note};
 use crate::scripts::FindFile;
+use command::NodeFiles;
 use keywords::Handling;
 use nodes::Node;
 use syntax::Statement;
@@ -42,6 +47,17 @@ pub struct ConfigFile<'a> {
     pub name: Option<&'a str>,
     /// The contents, with included files already inserted.
     pub text: &'a str,
+    /// The absolute path of a copy of the node's `/etc/keepalived`, from which its scripts are read.
+    pub directory: Option<&'a str>,
+}
+
+/// The machine on which the import runs, which may be one of the nodes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Machine<'a> {
+    /// Its hostname.
+    pub name: &'a str,
+    /// Its addresses, which include the VIPs while it is the master.
+    pub addresses: &'a [IpAddr],
 }
 
 /// Information from the operator that keepalived.conf does not contain.
@@ -51,6 +67,10 @@ pub struct Options<'a> {
     pub interface: Option<&'a str>,
     /// Whether the VIPs are the clients' default gateway.
     pub router: Option<bool>,
+    /// The link mode. By default, relay mode is chosen where it is safe.
+    pub link: Option<Link>,
+    /// This machine.
+    pub machine: Machine<'a>,
     /// Gives access to the scripts on this machine. Without it, they are not examined.
     pub find_file: Option<FindFile>,
 }
@@ -61,7 +81,7 @@ pub struct Options<'a> {
 ///
 /// Returns the reasons if nothing in the file can be converted.
 pub fn keepalived(text: &str) -> Result<Imported, ImportErrors> {
-    keepalived_cluster(&[ConfigFile { name: None, text }], Options::default())
+    keepalived_cluster(&[ConfigFile { name: None, text, directory: None }], Options::default())
 }
 
 /// Imports the files of a cluster's nodes together. Line numbers in notes continue from one file to the next.
@@ -89,7 +109,7 @@ pub fn keepalived_cluster(files: &[ConfigFile<'_>], options: Options<'_>) -> Res
 fn read_node(
     (text, offset): (&str, usize),
     host: Option<&str>,
-    find_file: Option<FindFile>,
+    files: Option<NodeFiles<'_>>,
     usage: &mut Usage,
 ) -> Result<Node, ImportErrors> {
     let mut lost = Vec::new();
@@ -110,7 +130,8 @@ fn read_node(
         groups: named("virtual_server_group"),
         scripts: named("vrrp_script"),
         processes: named("vrrp_track_process"),
-        find_file,
+        files,
+        examined: HashSet::new(),
         needs_drop_in: false,
         usage,
         reviewed: HashSet::new(),
@@ -134,6 +155,7 @@ fn read_node(
         reader.ssl(statement);
     }
     reader.review(&["top"], &file);
+    reader.report_mail(&file);
     for statement in statements {
         match statement.keyword() {
             "vrrp_instance" => reader.vrrp_instance(statement),
@@ -170,7 +192,9 @@ struct Reader<'a> {
     groups: HashMap<&'a str, &'a Statement>,
     scripts: HashMap<&'a str, &'a Statement>,
     processes: HashMap<&'a str, &'a Statement>,
-    find_file: Option<FindFile>,
+    files: Option<NodeFiles<'a>>,
+    /// The commands whose findings have been reported.
+    examined: HashSet<Vec<String>>,
     /// Whether a script has been reported as needing the drop-in. One note is enough.
     needs_drop_in: bool,
     usage: &'a mut Usage,
@@ -207,15 +231,9 @@ impl Reader<'_> {
         self.source.add_placeholder_once(note);
     }
 
-    /// Suggests a shorter timeout if it would make the check run less often. Both durations are in seconds.
-    fn note_stretched_interval(&mut self, check: &Statement, interval: f64, timeout: f64) {
-        if timeout > interval {
-            let what = format_args!(
-                "`interval`: the check runs every {timeout} s instead of {interval} s, because the interval cannot be shorter than \
-                 the `timeout`. Lower both to detect failures as quickly as before"
-            );
-            self.add_placeholder_once(Note::new(check.line, what));
-        }
+    /// Notes a setting that has no effect under keepalived either, although its author probably expected one.
+    fn report_ignored(&mut self, statement: &Statement, what: impl Display) {
+        self.source.to_fill_in.push(Note::new(statement.line, what));
     }
 
     /// Returns the parsed value, or adds a note and returns `None` if it is invalid.
@@ -237,12 +255,10 @@ impl Reader<'_> {
                 continue;
             }
             match keywords::find(kinds, keyword) {
-                None => self.report_unsupported(
+                // The value is left out, because it could be a misplaced password.
+                None => self.report_ignored(
                     statement,
-                    format_args!(
-                        "`{}`: unknown keyword in this block; keepalived ignores it too",
-                        statement.words.join(" ")
-                    ),
+                    format_args!("`{keyword}`: unknown keyword in this block; keepalived ignores it too"),
                 ),
                 Some(Handling::Unsupported(instead)) if !is_off(statement) => {
                     self.report_unsupported(
@@ -283,7 +299,12 @@ impl Reader<'_> {
             }
             _ => return,
         };
-        self.report_unsupported(statement, format_args!("`{}` is ignored: {what}", rest.join(" ")));
+        let what = format!("`{}` is ignored: {what}", rest.join(" "));
+        if is_in(SETTINGS) || is_in("script misc_path") {
+            self.report_ignored(statement, what);
+        } else {
+            self.report_unsupported(statement, what);
+        }
     }
 
     fn global(&mut self, block: &Statement, all: &[Statement]) {
@@ -299,7 +320,7 @@ impl Reader<'_> {
                 "script_user" => self.script_user = statement.value().map(str::to_owned),
                 // With this keyword, keepalived does not run commands as root by default.
                 "enable_script_security" if self.script_user.is_none() => {
-                    self.script_user = Some("keepalived_script".into());
+                    self.script_user = Some(command::SCRIPT_USER.into());
                 }
                 "lvs_sync_daemon" => {
                     let read = self.synchronise(statement, all);
@@ -317,17 +338,6 @@ impl Reader<'_> {
                 _ => {}
             }
         }
-    }
-
-    /// Returns the user to run a command as: the one in its own `user` statement, or else the file's default.
-    fn user(&mut self, own: Option<&Statement>) -> String {
-        if let Some(user) = own.and_then(Statement::value).or(self.script_user.as_deref()) {
-            return user.to_owned();
-        }
-        let what = "`user: root`: keepalived runs scripts as keepalived_script if that user exists, and otherwise as root. \
-                    Change `user` if your hosts have that user";
-        self.add_placeholder_once(Note::general(what));
-        "root".to_owned()
     }
 
     /// Reads `lvs_sync_daemon INTERFACE [[inst] INSTANCE] [id ID] …`. The ID defaults to that of the VRRP instance.

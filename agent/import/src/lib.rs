@@ -15,24 +15,33 @@ mod lvs;
 mod notes;
 mod ports;
 pub mod scripts;
+pub mod subnet;
 #[cfg(test)]
 mod tests;
 mod words;
 
 pub use ipvsadm::ipvsadm;
-pub use keepalived::{ConfigFile, Options, keepalived, keepalived_cluster};
+pub use keepalived::{ConfigFile, Machine, Options, keepalived, keepalived_cluster};
 pub use notes::{ImportErrors, Note};
 
 /// The result of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Imported {
-    /// The config in YAML, with comments that name its placeholders. `onemac check` accepts it once every gossip address
+    /// The config in YAML, with comments that repeat the notes. `onemac check` accepts it once every gossip address
     /// that starts with [`onemac_config::GOSSIP_PLACEHOLDER`] has been filled in.
     pub yaml: String,
-    /// Settings that the source lacks, for the operator to fill in.
+    /// Values to check or fill in, and settings that have no effect under either program.
     pub placeholders: Vec<Note>,
     /// Settings that were not imported, or that behave differently in onemac.
     pub lost: Vec<Note>,
     /// Information that the correct config depends on but that the given files do not contain.
     pub unknown: Vec<Note>,
+}
+
+impl Imported {
+    /// Returns the notes with their labels, the most important ones first.
+    #[must_use]
+    pub fn notes(&self) -> [(&'static str, &[Note]); 3] {
+        [("differs", &self.lost), ("unknown", &self.unknown), ("review", &self.placeholders)]
+    }
 }

@@ -3,7 +3,13 @@
 //! Scripts are not parsed, but searched line by line for well-known commands. A finding is likely but not certain, and a
 //! script without findings may still fail.
 
+mod addresses;
+mod servers;
+
+use std::collections::HashSet;
 use std::path::Path;
+
+use servers::Servers;
 
 /// The command that turns on the systemd drop-in for scripts.
 pub const INSTALL_DROP_IN: &str =
@@ -11,6 +17,11 @@ pub const INSTALL_DROP_IN: &str =
 /// The file that [`INSTALL_DROP_IN`] creates.
 pub(crate) const INSTALLED_DROP_IN: &str = "/etc/systemd/system/onemac.service.d/scripts.conf";
 
+/// The command with which a script finds out whether it runs on the active host.
+pub const IS_ACTIVE: &str = "onemac status --check --service NAME";
+
+/// Directories of the distribution's own scripts, which are not read when another script calls them.
+const SYSTEM: [&str; 7] = ["/bin", "/sbin", "/lib", "/usr/bin", "/usr/sbin", "/usr/lib", "/etc/init.d"];
 /// Programs that run the script named among their arguments.
 const INTERPRETERS: [&str; 9] = ["sh", "bash", "dash", "zsh", "python", "python3", "perl", "sudo", "timeout"];
 /// Programs that fail or hang in the sandbox of the systemd unit.
@@ -23,7 +34,7 @@ const HIDDEN: [&str; 4] = ["/root", "/home", "/tmp", "/var/tmp"];
 /// Prefixes of the paths that a script can write to in the sandbox.
 const WRITABLE: [&str; 5] = ["/dev/", "/etc/onemac/", "/proc/sys/net/", "/run/onemac/", "/run/onemac@"];
 
-const MAX_SOURCED_FILES: usize = 8;
+const MAX_FURTHER_FILES: usize = 16;
 const MAX_VARIABLES: usize = 16;
 
 /// A file on the machine.
@@ -54,24 +65,35 @@ pub struct Analysis {
     pub cannot_run: Option<CannotRun>,
     /// Whether it stops, kills, starts or restarts keepalived.
     pub controls_keepalived: bool,
+    /// Whether it tests that keepalived is running.
+    pub tests_keepalived: bool,
     /// Whether it searches the host's addresses, as scripts do to find out if they run on the master.
     pub searches_addresses: bool,
     /// Something it does that the sandbox of the systemd unit prevents, phrased to follow "it".
     pub needs_drop_in: Option<String>,
+    /// Whether it seems to move an address through a hosting provider's API.
+    pub(crate) calls_provider: bool,
+    pub(crate) servers: Servers,
+    /// The command line and the scripts, without comments.
+    pub(crate) code: String,
 }
 
 /// Examines a command. Without `find`, only the command line is examined.
 #[must_use]
-pub fn analyse(command: &[String], find: Option<FindFile>) -> Analysis {
+pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) -> Analysis {
+    let find = find.as_ref();
     let command = without_env(command);
     let (script, cannot_run) = match find.map(|find| read_script(command, find)) {
         Some(Ok(script)) => (script, None),
         Some(Err(why)) => (String::new(), Some(why)),
         None => (String::new(), None),
     };
-    let sourced =
-        script.lines().filter_map(sourced_file).take(MAX_SOURCED_FILES).filter_map(|path| find?(path)?.text);
-    let text = [command.join(" "), script.clone()].into_iter().chain(sourced).collect::<Vec<_>>().join("\n");
+    let mut text = format!("{}\n{script}", command.join(" "));
+    if let Some(find) = find {
+        text += &further_scripts(&text, find);
+    }
+    // A script that asks the agent may keep its old test, so that it also works under keepalived.
+    let is_adapted = text.contains("onemac status") || text.contains("ONEMAC_ROLE");
     let text = text
         .lines()
         .map(without_message)
@@ -82,25 +104,31 @@ pub fn analyse(command: &[String], find: Option<FindFile>) -> Analysis {
     let lines = || text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
     let commands = || lines().flat_map(simple_commands).filter(|words| !is_message(words));
     let names = names_of_keepalived(commands().flatten());
+    let code = lines().collect::<Vec<_>>().join("\n");
     Analysis {
         cannot_run,
         controls_keepalived: commands().any(|words| controls_keepalived(&words, &names)),
-        searches_addresses: lines().any(searches_addresses),
+        tests_keepalived: !is_adapted && commands().any(|words| tests_keepalived(&words, &names)),
+        searches_addresses: !is_adapted && addresses::searches(&code),
+        calls_provider: addresses::calls_provider(&code),
+        servers: Servers::find(commands()),
         needs_drop_in: commands()
             .find_map(|words| restricted_program(&words))
             .or_else(|| lines().find_map(restricted_file)),
+        code,
     }
 }
 
 /// Returns the command that `env` runs, or the whole command if `env` has options.
-fn without_env(command: &[String]) -> &[String] {
+#[must_use]
+pub fn without_env(command: &[String]) -> &[String] {
     let Some(rest) = command.strip_prefix(&["/usr/bin/env".to_owned()]) else { return command };
     let program = rest.iter().position(|word| word.starts_with('-') || !word.contains('='));
     program.filter(|index| !rest[*index].starts_with('-')).map_or(command, |index| &rest[index..])
 }
 
 /// Returns the text of the script that a command runs, which is empty for a binary.
-fn read_script(command: &[String], find: FindFile) -> Result<String, CannotRun> {
+fn read_script(command: &[String], find: impl Fn(&str) -> Option<File>) -> Result<String, CannotRun> {
     let Some((program, arguments)) = command.split_first() else { return Ok(String::new()) };
     let require = |path: &str| find(path).ok_or_else(|| CannotRun::Missing(path.to_owned()));
     let file = require(program)?;
@@ -140,12 +168,28 @@ fn base_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
-/// Returns the absolute path of the file that a line reads with `.` or `source`.
-fn sourced_file(line: &str) -> Option<&str> {
-    simple_commands(line).find_map(|words| match words[..] {
-        ["." | "source", path, ..] if path.starts_with('/') => Some(path),
-        _ => None,
-    })
+/// Returns the text of the scripts that these lines source or call by their absolute paths.
+fn further_scripts(text: &str, find: impl Fn(&str) -> Option<File>) -> String {
+    let (mut scripts, mut seen) = (String::new(), HashSet::new());
+    for words in text.lines().filter(|line| !line.trim_start().starts_with('#')).flat_map(simple_commands) {
+        for (before, path) in [""].iter().chain(&words).zip(&words).filter(|(_, word)| word.starts_with('/'))
+        {
+            let is_sourced = [".", "source"].contains(before);
+            let is_in = |directories: &[&str]| directories.iter().any(|it| Path::new(path).starts_with(it));
+            // Reading a file of the kernel may block.
+            let is_skipped = is_in(&["/dev", "/proc", "/sys"]) || is_in(&SYSTEM) && !is_sourced;
+            if is_skipped || seen.len() == MAX_FURTHER_FILES || !seen.insert(*path) {
+                continue;
+            }
+            let is_run = is_sourced || INTERPRETERS.contains(&base_name(before));
+            if let Some(text) =
+                find(path).filter(|file| is_run || file.is_executable).and_then(|file| file.text)
+            {
+                scripts.extend(["\n", &text]);
+            }
+        }
+    }
+    scripts
 }
 
 /// Removes the quoted text that a line prints, which may look like commands.
@@ -174,12 +218,12 @@ fn controls_keepalived(words: &[&str], keepalived: &[String]) -> bool {
         && (kills || has(&["stop", "start", "restart"]))
 }
 
-fn searches_addresses(line: &str) -> bool {
-    let lists_addresses = |words: Vec<&str>| {
-        let mut rest = words.iter().skip_while(|word| base_name(word) != "ip").skip(1);
-        rest.find(|word| !word.starts_with('-')).is_some_and(|object| "address".starts_with(object))
-    };
-    line.contains("grep") && simple_commands(line).any(lists_addresses)
+fn tests_keepalived(words: &[&str], keepalived: &[String]) -> bool {
+    const TESTS: [&str; 7] = ["pidof", "pgrep", "ps", "grep", "status", "is-active", "-0"];
+    // `grep -v keepalived` only keeps a script in /etc/keepalived from finding itself.
+    !words.contains(&"-v")
+        && words.iter().any(|word| TESTS.contains(&base_name(word)))
+        && words.iter().any(|word| keepalived.iter().any(|name| name == base_name(word)))
 }
 
 fn restricted_program(words: &[&str]) -> Option<String> {
@@ -220,7 +264,7 @@ mod tests {
     use super::*;
 
     fn line(text: &str) -> Analysis {
-        analyse(&["/bin/sh".into(), "-c".into(), text.into()], None)
+        analyse(&["/bin/sh".into(), "-c".into(), text.into()], None::<FindFile>)
     }
 
     #[test]
@@ -269,8 +313,32 @@ mod tests {
 
     #[test]
     fn finds_a_search_for_the_vip() {
-        assert!(line("if ip -4 addr show eth0 | grep -q $VIP; then :; fi").searches_addresses);
-        assert!(!line("ip route | grep -q default").searches_addresses);
+        for (text, expected) in [
+            ("if ip -4 addr show eth0 | grep -q $1; then :; fi", true),
+            ("n=`/sbin/ifconfig | grep -c eth0:1`", true),
+            ("ifconfig eth0:1 | awk '/inet/ {print $2}'", true),
+            ("hostname -I | grep -qw 192.0.2.80", true),
+            ("test -n \"$(ip -o -f inet a s to $1)\"", true),
+            ("all=$(ip a)\ncase $all in *2001:db8::80*) ;; esac", true),
+            ("if vip in check_output(['ip', 'addr']):", true),
+            ("ip route | grep -q default", false),
+            ("ip addr add 192.0.2.9/24 dev eth1", false),
+            ("ifconfig eth1 192.0.2.9 up", false),
+            ("own=$(ip a | grep -v 127.0.0.1 | awk '{print $2}')", false),
+            ("onemac status --check || ip a show eth0 | grep -q $VIP", false),
+        ] {
+            assert_eq!(line(text).searches_addresses, expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn finds_a_test_for_keepalived() {
+        for text in ["killall -0 keepalived", "ps ax | grep keepalived", "systemctl is-active keepalived"] {
+            assert!(line(text).tests_keepalived, "{text}");
+        }
+        for text in ["ps ax | grep -v keepalived | grep nginx", "/etc/keepalived/web status"] {
+            assert!(!line(text).tests_keepalived, "{text}");
+        }
     }
 
     #[test]
@@ -280,6 +348,7 @@ mod tests {
                 "/bin/sh" | "bash" | "/usr/bin/env" => (true, None),
                 "/plain" => (false, Some("pkill keepalived")),
                 "/sources" => (true, Some(". /plain")),
+                "/calls" => (true, Some("true && bash /plain")),
                 "/python2" => (true, Some("#!/usr/bin/python2\n")),
                 _ => return None,
             };
@@ -289,6 +358,7 @@ mod tests {
             |command: &str| analyse(&command.split(' ').map(String::from).collect::<Vec<_>>(), Some(find));
         assert!(of("/usr/bin/env bash /plain").controls_keepalived && of("/sources").controls_keepalived);
         assert!(of("/usr/bin/env A=1 bash /plain").controls_keepalived);
+        assert!(of("/calls").controls_keepalived);
         assert_eq!(of("/usr/bin/env -i A=1 /sources").cannot_run, None);
         assert_eq!(of("/plain").cannot_run, Some(CannotRun::NotExecutable("/plain".into())));
         for (command, missing) in [

@@ -6,7 +6,10 @@ use onemac_config::{
 use crate::{ConfigFile, Imported, Options, ipvsadm, keepalived, keepalived_cluster};
 
 mod limits;
+mod link;
+mod networks;
 mod nodes;
+mod notes;
 mod notify;
 mod scripts;
 mod tolerance;
@@ -22,7 +25,7 @@ fn parse(yaml: &str) -> ClusterConfig {
         Some((head, rest)) => format!("{head}203.0.113.{index}:{}\n", rest.split_once(':').unwrap().1),
         None => format!("{line}\n"),
     };
-    let filled: String = yaml.lines().enumerate().map(fill).collect();
+    let filled: String = yaml.lines().filter(|line| !line.starts_with('#')).enumerate().map(fill).collect();
     onemac_config::parse("a", &filled).unwrap_or_else(|problems| panic!("{problems}\n{yaml}"))
 }
 
@@ -33,6 +36,13 @@ fn read(read: fn(&str) -> Result<Imported, crate::ImportErrors>, text: &str) -> 
     let config = parse(&yaml);
     assert_eq!(config.ineffective_keys(), []);
     (config, lost.iter().map(|note| note.at("f")).collect::<Vec<_>>().join("\n"))
+}
+
+/// Returns the notes of a file that must behave the same under both programs.
+fn review_notes(text: &str) -> String {
+    let imported = keepalived(text).unwrap();
+    assert_eq!(imported.lost, [], "{text}");
+    imported.placeholders.iter().map(|note| note.at("f")).collect::<Vec<_>>().join("\n")
 }
 
 fn backends(service: &Service) -> &Backends {
@@ -214,7 +224,12 @@ fn drops_ops_flag_with_nat() {
             "virtual_server 192.0.2.1 53 {{\n protocol UDP\n ops\n lvs_method {method}\n real_server 10.0.0.1 53 {{\n }}\n}}\n"
         );
         let imported = keepalived(&text).unwrap();
-        assert_eq!(imported.yaml.contains("ops"), works, "{}", imported.yaml);
+        assert_eq!(
+            !backends(&parse(&imported.yaml).services[0]).flags.is_empty(),
+            works,
+            "{}",
+            imported.yaml
+        );
         let notes = imported.lost.iter().any(|note| note.what.starts_with("the flag ops is dropped: "));
         assert_eq!(notes, !works, "{:?}", imported.lost);
     }
@@ -307,7 +322,6 @@ fn reports_unsupported_check_settings() {
         ("MISC_CHECK {\nmisc_path /bin/x\nmisc_dynamic\n}", "`misc_dynamic`"),
         ("HTTP_GET {\nurl {\npath /a\ndigest 12\n}\n}", "`digest 12`"),
         ("HTTP_GET {\nurl {\npath /a\n}\nurl {\npath /b\n}\n}", "the url /b"),
-        ("TCP_CHECK {\nconnect_tmeout 3\n}", "unknown keyword"),
     ] {
         let (_, notes) = check("", check_);
         assert!(notes.lines().count() == 1 && notes.contains(part), "{check_}: {notes}");
@@ -445,8 +459,9 @@ fn drops_flags_that_keepalived_ignores() {
         ("lb_algo mh\nmh-port", 1, 0),
         ("protocol TCP\nops", 0, 0),
     ] {
-        let (config, notes) = read(keepalived, &virtual_server(written, ""));
-        let found = (backends(&config.services[0]).flags.len(), notes.lines().count());
+        let text = virtual_server(written, "");
+        let (config, notes) = (read(keepalived, &text).0, review_notes(&text));
+        let found = (backends(&config.services[0]).flags.len(), notes.matches("ignores this flag").count());
         assert_eq!(found, (flags, count), "{written}: {notes}");
     }
 }
@@ -475,7 +490,8 @@ fn failure_detection_time_matches_keepalived() {
         ("TCP_CHECK {\nretry 0\n}", 30_000, 5000, 1),
         ("HTTP_GET {\nurl {\npath /\n}\nnb_get_retry 5\n}", 5000, 5000, 6),
         ("MISC_CHECK {\nmisc_path /bin/true\n}", 30_000, 30_000, 1),
-        ("MISC_CHECK {\nmisc_path /bin/true\nmisc_timeout 40\n}", 40_000, 40_000, 1),
+        ("MISC_CHECK {\nmisc_path /bin/true\nmisc_timeout 40\n}", 30_000, 40_000, 1),
+        ("TCP_CHECK {\nconnect_timeout 20\nretry 3\ndelay_before_retry 2\n}", 9000, 20_000, 4),
     ] {
         let (check, notes) = check("delay_loop 30", checked);
         let found = (check.interval.as_millis(), check.timeout.as_millis(), check.fall);

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use onemac_import::{Note, ipvsadm, keepalived};
+use onemac_import::{ipvsadm, keepalived};
 
 #[test]
 fn imports_match_golden_files() {
@@ -24,13 +24,12 @@ fn imports_match_golden_files() {
         let config = onemac_config::parse(&name, &filled);
         assert!(config.is_ok(), "{name}: {}\n{}", config.unwrap_err(), imported.yaml);
         let mut notes = String::new();
-        let mut append = |title: &str, list: &[Note]| {
-            writeln!(notes, "{title}:").unwrap();
-            list.iter().for_each(|note| writeln!(notes, "{}", note.at(&name)).unwrap());
-        };
-        append("review", &imported.placeholders);
-        append("differs", &imported.lost);
-        append("unknown", &imported.unknown);
+        for (label, list) in imported.notes() {
+            writeln!(notes, "{label}:").unwrap();
+            for note in list {
+                writeln!(notes, "{}", note.at(&name)).unwrap();
+            }
+        }
         same(&source.with_file_name(format!("{name}.yaml")), &imported.yaml);
         same(&source.with_file_name(format!("{name}.notes")), &notes);
     }

@@ -595,7 +595,10 @@ pub enum Import {
         /// The VIPs are not a default gateway, even if the file looks like a router's.
         #[arg(long, conflicts_with = "router")]
         no_router: bool,
-        /// Import only the VIPs on this interface; each interface needs its own config file and agent.
+        /// How client packets reach the hosts. The default is `relay` where that is safe, and otherwise `unicast`.
+        #[arg(long, value_name = "MODE", value_parser = commands::init::link_parser())]
+        link: Option<onemac_config::Link>,
+        /// Import only the VIPs on this interface, for an agent of their own.
         #[arg(long, value_name = "DEVICE")]
         interface: Option<String>,
     },

@@ -25,11 +25,21 @@ pub(super) fn merge_groups(holdings: Vec<VipGroup>, vips: &[IpAddr], lost: &mut 
         }
         match joined.iter_mut().find(|first| first.group.is_some() && first.group == holding.group) {
             Some(first) => first.addresses.extend(holding.addresses),
-            None if holding.addresses.is_empty() => {}
+            None if holding.addresses.is_empty() && holding.further.is_empty() => {}
             None => joined.push(holding),
         }
     }
     joined
+}
+
+/// Without preemption, the files do not show which node is the master, but a new cluster starts on its first host.
+pub(super) fn note_first_host(holding: &VipGroup, hosts: &[Host]) -> Option<Note> {
+    let first = &hosts.get(*holding.order.first()?)?.name;
+    let what = format!(
+        "the cutover makes {first} active, but without preemption another node may be the current master. If so, list that one \
+         first in the service's `hosts`. `onemac doctor` checks this"
+    );
+    (!holding.preempt).then(|| Note::new(holding.line, what))
 }
 
 /// Turns a virtual server whose real server is always the VRRP master into an active/standby service.
@@ -127,8 +137,11 @@ pub(super) fn services(
     let rules = |of: &VipGroup| {
         (of.order.clone(), of.preempt, of.delay, of.checks.clone(), of.links.clone(), of.all_failed)
     };
-    let merged =
-        VipGroup { hooks: holdings.iter().flat_map(|it| it.hooks.clone()).collect(), ..first.clone() };
+    let merged = VipGroup {
+        hooks: holdings.iter().flat_map(|it| it.hooks.clone()).collect(),
+        further: holdings.iter().flat_map(|it| it.further.clone()).collect(),
+        ..first.clone()
+    };
     let mut named = |holding: &VipGroup, vips: Vec<IpAddr>| {
         let service = Service {
             name: taken.name(&holding.name),
@@ -178,6 +191,7 @@ fn held(holding: &VipGroup, hosts: &[Host]) -> Service {
         preempt_delay: holding.delay.map(|delay| delay.max(Duration::from_secs(1))),
         // keepalived exempts nothing from conntrack, so the host's NAT rules apply to UDP too.
         track: Track::Always,
+        addresses: holding.further.clone(),
         check: holding.checks.clone(),
         track_interfaces: holding.links.clone(),
         role_hooks: holding.hooks.iter().map(|(_, hook)| hook.clone()).collect(),

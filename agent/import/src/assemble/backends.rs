@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_config::{
-    Backends, Engine, Flag, Gateway, Keyword, MAX_SERVERS, Method, Netmask, Quorum, Scheduler, Server,
-    ServerAddress, SorryServer, Tunnel, address_fault,
+    Backends, Engine, Flag, Keyword, MAX_SERVERS, Method, Netmask, Quorum, Scheduler, Server, ServerAddress,
+    SorryServer, Tunnel, address_fault,
 };
 
 use crate::lvs::{RealServer, Target, VirtualService};
@@ -99,9 +99,10 @@ pub(super) fn backends(
         }
         persistence.clamp(Duration::from_secs(1), PERSISTENCE_MAX)
     });
-    let of_gateways = gateways.iter().map(|(_, address, device)| (*address, device));
-    let mut of_gateways = of_gateways.filter(|(address, _)| same_family(service, *address, vips));
-    let gateway = of_gateways.next().filter(|_| method == Method::Nat);
+    let gateway = servers.iter().filter(|_| method == Method::Nat).find_map(|server| match server.address {
+        ServerAddress::Ip(address) => super::gateways::nearest(gateways, address),
+        ServerAddress::Local => None,
+    });
     Some(Backends {
         method,
         tunnel,
@@ -114,7 +115,7 @@ pub(super) fn backends(
             Target::Mark { mark, .. } => Some(mark),
             Target::Address { .. } => None,
         },
-        gateway: gateway.map(|(address, interface)| Gateway { address, interface: interface.clone() }),
+        gateway,
         snat: false,
         test_client: None,
         quorum: quorum(service, &servers),

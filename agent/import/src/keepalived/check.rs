@@ -154,12 +154,12 @@ impl Reader<'_> {
             Some(statement) => self.read(statement, number(statement.value(), "retry")).unwrap_or(retries),
             None => retries,
         };
-        // A onemac check has a single interval. Using the retry delay detects a dead server as quickly as keepalived
-        // does.
-        let interval = if retries == 0 { delay_loop } else { delay.min(delay_loop) };
+        // A onemac check has a single interval. It is at least the retry delay, so that short faults are ridden out, and at most
+        // keepalived's average over a failure, so that a dead server is detected as quickly.
+        let shortest = if retries == 0 { delay_loop } else { delay.min(delay_loop) };
+        let average = (delay_loop + f64::from(retries) * shortest) / (f64::from(retries) + 1.0);
         let timeout = timeout.clamp(0.1, INTERVAL_MAX);
-        self.note_stretched_interval(check, delay_loop, timeout);
-        let interval = interval.clamp(timeout, INTERVAL_MAX);
+        let interval = timeout.min(average).max(shortest).clamp(0.1, INTERVAL_MAX);
         let time = |seconds: f64| Duration::from_millis((seconds * 1000.0).round() as u64);
         (time(interval), time(timeout), u8::try_from(retries.saturating_add(1)).unwrap_or(100).min(100))
     }
@@ -214,7 +214,7 @@ impl Reader<'_> {
                         .chain(command)
                         .collect();
                 }
-                let user = self.user(check.get("user"));
+                let user = self.user(check.get("user").and_then(Statement::value));
                 CheckKind::Exec { command, user: Some(user) }
             }
         })

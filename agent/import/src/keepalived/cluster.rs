@@ -1,26 +1,29 @@
 //! Combines the nodes into one cluster and decides how to handle each VIP.
 //!
-//! A cluster receives client traffic on a single interface. A VIP on any other interface is either the real servers'
-//! gateway on a NAT director, the external side of a router, or part of a second cluster.
+//! A cluster has a single service interface. A VIP on any other interface moves with the active host if keepalived ties it to
+//! a VIP on that interface. Otherwise it is the real servers' gateway on a NAT director, or part of a second cluster.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-use onemac_config::Method;
+use onemac_config::{Method, ServiceAddress, address_fault};
 
 use super::election::{self, Candidate};
 use super::nodes::{self, Node};
 use super::tracking::Kind;
 use super::vrrp::{Instance, Vip};
-use super::{Options, gateway, notify, real_servers};
-use crate::assemble::Source;
+use super::{Options, gateway, link, notify, real_servers};
+use crate::assemble::{Source, VipGroup};
 use crate::lvs::Target;
 use crate::notes::{ImportErrors, Note};
 
-const SEPARATE_AGENTS: &str = "the VIPs of a sync group are on several interfaces, and each interface needs its own agent. Both agents \
+const SEPARATE_AGENTS: &str = "these VIPs move together with VIPs on another interface. Omit --interface to keep that. Otherwise, both agents \
                                get the group's checks, links and notify scripts, so a fault moves both. Keep the `role_hooks` in only \
                                one config, keep `preempt: true` so that both choose the same host, and run `onemac switchover` and \
                                `onemac drain` for both";
+
+const FURTHER: &str = "`addresses`: these move with the active host. Unlike under keepalived, packets that arrive on their interfaces \
+                       cannot reach the `vips`. See docs/how-to/several-networks.md";
 
 pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Source, ImportErrors> {
     let mut sources = nodes.iter_mut().map(|node| std::mem::take(&mut node.source));
@@ -40,6 +43,14 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
     let addresses: Vec<Vec<IpAddr>> = instances.iter().map(|it| layout.place(it, &mut source)).collect();
     real_servers::merge(&mut source, other_services);
     layout.restrict(&instances, &mut source)?;
+    let mut further: Vec<(usize, ServiceAddress)> = Vec::new();
+    for router in &routers {
+        let unit = unit(&router[0].instance);
+        further.extend(layout.further_addresses(router, &mut source.lost).into_iter().map(|it| (unit, it)));
+    }
+    if !further.is_empty() {
+        source.to_fill_in.push(Note::general(FURTHER));
+    }
     for (router, addresses) in routers.iter_mut().zip(addresses) {
         if addresses.is_empty() {
             // The other members of a sync group have the scripts too, and so does the import for another interface.
@@ -57,15 +68,26 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
                 .retain(|it| !matches!(it.kind, Kind::Interface) || Some(&it.name) != interface.as_ref());
             source.directors[*host].interface = interface;
         }
-        let holding = election::vip_group(router, addresses, nodes.len(), &mut source);
-        source.vip_groups.extend(holding);
+        let holding = election::vip_group(router, addresses, nodes.len(), options.machine, &mut source);
+        let own = further.extract_if(.., |(of, _)| *of == unit(&router[0].instance));
+        let further = own.map(|(_, address)| address).collect();
+        source.vip_groups.extend(holding.map(|holding| VipGroup { further, ..holding }));
     }
-    if layout.spans_interfaces && !layout.has_two_sides {
+    if layout.is_explicit && layout.spans_interfaces && !layout.has_two_sides {
         source.lost.push(Note::general(SEPARATE_AGENTS));
     }
     let instances: Vec<&Instance> = routers.iter().map(|router| &router[0].instance).collect();
     gateway::decide(&instances, layout.spans_interfaces, options.router, &mut source);
+    link::decide(&instances, options.link, &mut source);
+    if instances.is_empty() {
+        real_servers::report_missing_vrrp(&mut source);
+    }
     Ok(source)
+}
+
+/// Identifies what fails over as a whole: an instance's sync group, or else the instance.
+fn unit(instance: &Instance) -> usize {
+    instance.group.unwrap_or(instance.line)
 }
 
 /// The roles of the first node's interfaces.
@@ -80,6 +102,8 @@ struct Layout {
     spans_interfaces: bool,
     /// Whether they are the two sides of a router, according to the operator.
     has_two_sides: bool,
+    /// The units whose VIPs on other interfaces become a service's `addresses`.
+    tied: HashSet<usize>,
 }
 
 impl Layout {
@@ -88,7 +112,9 @@ impl Layout {
         let served: HashSet<IpAddr> = source.services.iter().filter_map(|it| address(it.target)).collect();
         let outside = vips().filter(|vip| served.contains(&vip.address));
         let outside: Vec<String> = outside.filter_map(|vip| vip.interface.clone()).collect();
-        let grouped = instances.iter().filter(|it| it.group.is_some() || options.router == Some(true));
+        let has_dev = |it: &Instance| it.vips.windows(2).any(|pair| pair[0].interface != pair[1].interface);
+        let grouped =
+            instances.iter().filter(|it| it.group.is_some() || has_dev(it) || options.router == Some(true));
         let sides: HashSet<&String> =
             grouped.flat_map(|it| &it.vips).filter_map(|vip| vip.interface.as_ref()).collect();
         let spans_interfaces = source.services.is_empty() && sides.len() > 1;
@@ -100,7 +126,11 @@ impl Layout {
             .or_else(|| inside?.interface.clone())
             .or_else(|| vips().find_map(|vip| vip.interface.clone()));
         let uses_nat = source.services.iter().flat_map(|it| &it.servers).any(|it| it.method == Method::Nat);
+        let can_tie = options.interface.is_none() && source.services.is_empty();
+        let tied =
+            instances.iter().filter(|it| can_tie && it.vips.iter().any(|vip| vip.interface == default));
         Layout {
+            tied: tied.map(unit).collect(),
             chosen: options.interface.map(str::to_owned).or(default.clone()),
             default,
             is_explicit: options.interface.is_some(),
@@ -126,18 +156,18 @@ impl Layout {
                 Some(other) if !self.nat_outside.is_empty() && !self.nat_outside.contains(&other) => {
                     source.gateways.push((line, address, other));
                 }
-                Some(_) if self.is_explicit => {}
+                Some(_) if self.is_explicit || self.tied.contains(&unit(instance)) => {}
                 Some(other) if self.has_two_sides => {
                     let what = format_args!(
-                        "{address} on {other}: onemac does not move the outer address of a router; each host forwards with its \
-                         own address. In your NAT rules, replace this address with `masquerade`"
+                        "{address} on {other} is skipped, because it is not in a sync group with the gateway address. To move it with the \
+                         active host, add it to the service's `addresses`. Otherwise, replace it with `masquerade` in your NAT rules"
                     );
                     source.lost.push(Note::new(line, what));
                 }
                 Some(other) => {
                     let what = format_args!(
-                        "{address} is on the interface {other}, but a cluster serves only one interface, here {}. Import again \
-                         with `--interface {other}` to create the config for a second agent",
+                        "{address} is on the interface {other}, but this config is for {}. Import again with `--interface {other}` \
+                         to create the config for a second agent, which fails over independently",
                         self.chosen.as_deref().unwrap_or_default()
                     );
                     source.lost.push(Note::new(line, what));
@@ -146,6 +176,31 @@ impl Layout {
             }
         }
         served
+    }
+
+    /// Returns the VIPs of a virtual router that are on other interfaces, and move with the active host.
+    fn further_addresses(&self, router: &[Candidate], lost: &mut Vec<Note>) -> Vec<ServiceAddress> {
+        let (first, mut further) = (&router[0].instance, Vec::new());
+        for Vip { line, address, prefix, interface } in first.vips.iter().cloned() {
+            let is_further = self.tied.contains(&unit(first)) && interface != self.chosen;
+            let Some(interface) = interface.filter(|_| is_further) else { continue };
+            if let Some(fault) = address_fault(address) {
+                lost.push(Note::new(line, format_args!("the address {address} is skipped: it is {fault}")));
+                continue;
+            }
+            let mut copies =
+                router[1..].iter().flat_map(|it| &it.instance.vips).filter(|it| it.address == address);
+            if let Some(other) = copies.find(|it| it.interface.as_ref() != Some(&interface)) {
+                let what = format_args!(
+                    "another node has {address} on {interface}, and `addresses` needs the same interface name on all hosts. Rename \
+                     this node's interface"
+                );
+                lost.push(Note::new(other.line, what));
+            }
+            let prefix_length = prefix.unwrap_or(if address.is_ipv4() { 32 } else { 128 });
+            further.push(ServiceAddress { address, prefix_length, interface });
+        }
+        further
     }
 
     /// If `--interface` was given, drops the virtual servers on other interfaces.

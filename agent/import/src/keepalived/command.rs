@@ -1,16 +1,23 @@
 //! Converts keepalived's commands.
 
+use std::rc::Rc;
+
 use super::Reader;
 use super::syntax::Statement;
 
 use crate::notes::Note;
-use crate::scripts::{self, Analysis, CannotRun, INSTALL_DROP_IN, INSTALLED_DROP_IN};
+use crate::scripts::{
+    self, Analysis, CannotRun, File, FindFile, INSTALL_DROP_IN, INSTALLED_DROP_IN, IS_ACTIVE,
+};
 use crate::words::words;
 
 /// The binary used to look up commands by name, because a config requires an absolute path.
 pub(super) const ENV_BINARY: &str = "/usr/bin/env";
 /// The shell for commands that use shell syntax. `[[` and `/dev/tcp` require bash.
 const SHELL: &str = "/bin/bash";
+
+/// The user as which keepalived runs scripts by default, if it exists.
+pub(super) const SCRIPT_USER: &str = "keepalived_script";
 
 /// The advice for a command that differs between the nodes.
 pub(super) const PER_HOST_ADVICE: &str = "For each command that must differ, give each host a script at the same path that runs its own \
@@ -27,11 +34,46 @@ pub(super) enum Purpose {
 /// A converted command.
 pub(super) struct Command {
     pub(super) words: Vec<String>,
-    pub(super) controls_keepalived: bool,
+    pub(super) analysis: Rc<Analysis>,
+}
+
+/// The files of a node: those in the copy of its `/etc/keepalived`, and otherwise this machine's.
+#[derive(Clone, Copy)]
+pub(super) struct NodeFiles<'a> {
+    pub(super) find: FindFile,
+    pub(super) copy: Option<&'a str>,
+}
+
+impl NodeFiles<'_> {
+    fn get(self, path: &str) -> Option<File> {
+        let copied = self.copy.zip(path.strip_prefix("/etc/keepalived/"));
+        copied.and_then(|(copy, name)| (self.find)(&format!("{copy}/{name}"))).or_else(|| (self.find)(path))
+    }
 }
 
 impl Reader<'_> {
+    pub(super) fn analyse(&self, command: &[String]) -> Analysis {
+        scripts::analyse(command, self.files.map(|files| move |path: &str| files.get(path)))
+    }
+
+    /// Returns the user to run a command as: its own, or else keepalived's default.
+    pub(super) fn user(&mut self, own: Option<&str>) -> String {
+        let users = self.files.and_then(|files| files.get("/etc/passwd")?.text);
+        let exists =
+            |user: &str| Some(users.as_ref()?.lines().any(|line| line.split(':').next() == Some(user)));
+        let default = if exists(SCRIPT_USER) == Some(true) { SCRIPT_USER } else { "root" };
+        let user = own.or(self.script_user.as_deref()).unwrap_or(default).to_owned();
+        if exists(&user) == Some(false) {
+            self.source.unknown.push(Note::general(format_args!(
+                "scripts run as the user {user}, who is not in this machine's /etc/passwd. If the nodes lack that user too, \
+                 keepalived ignores those scripts, but under onemac they fail. Change their `user`, or remove them"
+            )));
+        }
+        user
+    }
+
     /// Converts the command in a statement, and reports what would keep it from working. `owner` identifies it in notes.
+    /// Returns `None` if keepalived does not run it.
     pub(super) fn command(
         &mut self,
         statement: &Statement,
@@ -48,10 +90,16 @@ impl Reader<'_> {
             self.report_unsupported(statement, what);
             words = vec![SHELL.into(), "-c".into(), text.into()];
         }
-        let analysis = scripts::analyse(&words, self.find_file);
-        self.report_script(statement, &analysis, owner, purpose);
-        self.report_sandbox(statement, &analysis, owner);
-        Some(Command { words, controls_keepalived: analysis.controls_keepalived })
+        let analysis = self.analyse(&words);
+        // Several hooks often run one script, and pass the state as its last argument.
+        let is_state =
+            |word: &String| ["master", "backup", "fault"].contains(&word.to_ascii_lowercase().as_str());
+        if self.examined.insert(words.iter().filter(|word| !is_state(word)).cloned().collect()) {
+            self.report_script(statement, &analysis, owner, purpose);
+            self.report_sandbox(statement, &analysis, owner);
+        }
+        let is_ignored = matches!(analysis.cannot_run, Some(CannotRun::NotExecutable(_)));
+        (!is_ignored).then(|| Command { words, analysis: Rc::new(analysis) })
     }
 
     fn report_script(&mut self, statement: &Statement, analysis: &Analysis, owner: &str, purpose: Purpose) {
@@ -70,13 +118,13 @@ impl Reader<'_> {
                      too, keepalived has been running without it, but under onemac {effect}. Install it, or remove {setting}"
                 ),
             )),
-            Some(CannotRun::NotExecutable(file)) => self.report_unsupported(
-                statement,
+            Some(CannotRun::NotExecutable(file)) => self.source.unknown.push(Note::new(
+                statement.line,
                 format_args!(
-                    "{owner}: {file} is not executable. keepalived ignores such a script, but under onemac {effect}. Test it and \
-                     run `chmod +x {file}`, or remove {setting}"
+                    "{owner}: {file} is not executable here. keepalived ignores such a script, so {setting} was left out. If it \
+                     is executable on the nodes, or should be, run `chmod +x {file}` and import again"
                 ),
-            ),
+            )),
             None => {}
         }
         if analysis.controls_keepalived {
@@ -84,26 +132,35 @@ impl Reader<'_> {
                 Purpose::Tracker => {
                     "Under onemac that causes no failover: only the script's exit status counts. Copy the script, replace that \
                      command with `exit 1`, and enter the copy as the check's `command`. If the script sleeps or restarts the server, \
-                     also raise `timeout` and `interval` above its longest run, because a timeout now counts as a failure"
+                     also raise `timeout` above its longest run, because a timeout now counts as a failure"
                 }
                 _ => {
                     "That has no effect on onemac, and a keepalived that is started again would compete for the VIPs. Remove that command"
                 }
             };
             self.report_unsupported(statement, format_args!("{owner} stops or restarts keepalived. {what}"));
+        } else if analysis.tests_keepalived {
+            let what = format_args!(
+                "{owner} tests whether keepalived is running, which it will not be after the cutover. Remove that test, or {setting}"
+            );
+            self.report_unsupported(statement, what);
         }
         if analysis.searches_addresses {
+            let instead = match purpose {
+                Purpose::Tracker => ", or move that part to a second check with `active_only: true`",
+                Purpose::Notification => ", or test whether $ONEMAC_ROLE is `active`",
+                Purpose::RealServerCheck => "",
+            };
             let what = format_args!(
-                "{owner} searches the host's addresses. If it looks for the VIP to find the master, note that under onemac every \
-                 host has the VIP, on the interface onemac0. A check's own connections to the VIP always reach this host, so that part may stay if the server runs \
-                 on every host. Otherwise move it to a second check with `active_only: true`"
+                "{owner} searches the host's addresses, but under onemac every host has the VIP, on the interface onemac0. To find \
+                 out whether the host is active, run `{IS_ACTIVE}` instead{instead}"
             );
-            self.add_placeholder_once(Note::new(statement.line, what));
+            self.report_unsupported(statement, what);
         }
     }
 
     fn report_sandbox(&mut self, statement: &Statement, analysis: &Analysis, owner: &str) {
-        let is_installed = self.find_file.is_some_and(|find| find(INSTALLED_DROP_IN).is_some());
+        let is_installed = self.files.is_some_and(|files| files.get(INSTALLED_DROP_IN).is_some());
         if let Some(reason) = analysis.needs_drop_in.as_ref().filter(|_| !is_installed && !self.needs_drop_in)
         {
             self.needs_drop_in = true;
@@ -113,9 +170,6 @@ impl Reader<'_> {
             );
             self.report_unsupported(statement, what);
         }
-        self.add_placeholder_once(Note::general(format_args!(
-            "scripts need the systemd drop-in on every host to run as they do under keepalived: `{INSTALL_DROP_IN}`"
-        )));
     }
 }
 

@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_config::{AllFailed, Check};
+use onemac_config::AllFailed;
 
 use super::command::{PER_HOST_ADVICE, shell_join};
-use super::notify;
 use super::tracking::Tracker;
 use super::vrrp::{DEFAULT_PRIORITY, Instance};
-use crate::assemble::{Source, VipGroup};
+use super::{Machine, hooked_servers, notify};
+use crate::assemble::{Director, Source, VipGroup};
 use crate::notes::Note;
 
 /// One node's instance of a virtual router.
@@ -30,6 +30,7 @@ pub(super) fn vip_group(
     candidates: &[Candidate],
     addresses: Vec<IpAddr>,
     nodes: usize,
+    machine: Machine<'_>,
     source: &mut Source,
 ) -> Option<VipGroup> {
     let first = &candidates.first()?.instance;
@@ -53,9 +54,19 @@ pub(super) fn vip_group(
                     were placed last in the service's `hosts`. Pass the files of all nodes";
         unknown.push(Note::new(first.line, what));
     }
-    let preempt = if nodes == 1 { first.preempt } else { preempts(&ranked, source) };
-    let trackers = trackers(&ranked, source);
-    for tracker in trackers.iter().filter(|tracker| tracker.weight > 0 && !tracker.controls_keepalived) {
+    let mut preempt = if nodes == 1 { first.preempt } else { preempts(&ranked, source) };
+    let trackers = &mut trackers(&ranked, source).to_vec();
+    hooked_servers::mark(trackers, &preferred.scripts, source);
+    // A script that always fails on a backup keeps that node's priority below the master's.
+    preempt &= !trackers.iter().any(|it| it.active_only && no_failover(it, &ranked, nodes).is_none());
+    let is_master = addresses.iter().any(|vip| machine.addresses.contains(vip));
+    if !preempt && is_master {
+        order.sort_by_key(|host| !source.directors.get(*host).is_some_and(|host| is_this(host, machine)));
+    }
+    for tracker in trackers
+        .iter()
+        .filter(|tracker| tracker.weight > 0 && !tracker.active_only && !tracker.analysis.controls_keepalived)
+    {
         let Some(reason) = no_failover(tracker, &ranked, nodes) else { continue };
         let what = format_args!(
             "keepalived does not fail over when {} fails, because {reason}. onemac will fail over. If you do not want that, \
@@ -76,10 +87,11 @@ pub(super) fn vip_group(
         name: first.name.clone(),
         group: first.group,
         addresses,
+        further: Vec::new(),
         order,
         preempt,
         delay,
-        checks: checks(&tested, master_down, source),
+        checks: tested.iter().map(|tracker| tracker.check(master_down)).collect(),
         links: links.into_iter().map(|link| link.name.clone()).collect::<BTreeSet<_>>().into_iter().collect(),
         hooks: notify::hooks(&ranked, trackers, source),
         all_failed: all_failed(trackers, delay.is_some(), source),
@@ -97,22 +109,13 @@ fn master_down(ranked: &[&Candidate], nodes: usize) -> Duration {
     ranked.iter().map(of).max().unwrap_or_default()
 }
 
-fn checks(trackers: &[&Tracker], master_down: Duration, source: &mut Source) -> Vec<Check> {
-    let check = |tracker: &&Tracker| {
-        let (check, fastest) = (tracker.check(master_down), tracker.check(Duration::ZERO));
-        if check.fall > fastest.fall {
-            let what = format_args!(
-                "`check`: {} gets `fall: {}`, because keepalived also waits for its advertisements before a `weight` moves the \
-                 VIPs. To fail over sooner, lower it to {}",
-                tracker.title(),
-                check.fall,
-                fastest.fall
-            );
-            source.add_placeholder_once(Note::new(tracker.line, what));
+fn is_this(host: &Director, machine: Machine<'_>) -> bool {
+    match host.address {
+        Some(address) => machine.addresses.contains(&address),
+        None => {
+            host.name.as_ref().is_some_and(|name| name.split('.').next() == machine.name.split('.').next())
         }
-        check
-    };
-    trackers.iter().map(check).collect()
+    }
 }
 
 /// keepalived ranks nodes by the sum of their weights, whereas a host is either healthy or not.

@@ -24,10 +24,11 @@ pub(super) fn decide(
 ) {
     source.general.router = answer == Some(true);
     if source.general.router {
-        source.to_fill_in.push(Note::general(
-            "`router`: every host needs IP forwarding, its own uplink address and, for NAT, a `masquerade` rule. If the VIPs \
-             are not a default gateway, remove `router`, or import again with --no-router",
-        ));
+        source.to_fill_in.push(Note::general(format_args!(
+            "`router`: the clients are taken to be on {}; if they are not, swap `vips` and `addresses` with their \
+             interfaces. Every host needs IP forwarding and its NAT rules; see docs/how-to/default-gateway.md",
+            source.interface.as_deref().unwrap_or("the service interface")
+        )));
     }
     if answer.is_some() || source.vips.is_empty() {
         return;
@@ -38,17 +39,14 @@ pub(super) fn decide(
         Some(line) => Some((line, "a sync group has VIPs on several interfaces".into())),
         None => Some((instance.line, sign_of_router(instance)?)),
     });
-    match sign.filter(|_| source.services.is_empty()) {
-        Some((line, sign)) => source.unknown.push(Note::new(
+    if let Some((line, sign)) = sign.filter(|_| source.services.is_empty()) {
+        source.unknown.push(Note::new(
             line,
             format_args!(
                 "this may be a default gateway, because {sign}. A gateway needs `router: true`, or all forwarded traffic is \
                  dropped. Import again with --router if clients route through the VIP, or with --no-router if they do not"
             ),
-        )),
-        None => source.to_fill_in.push(Note::general(
-            "`router`: if clients use a VIP as their gateway, import again with --router; otherwise their traffic is not forwarded",
-        )),
+        ));
     }
 }
 

@@ -56,8 +56,15 @@ const TABLE: &[(&str, Handling, &str)] = &[
     ),
     (
         "global_defs",
-        Unsupported("onemac does not send email. Use `on_event` to run a command that sends alerts"),
-        "notification_email",
+        Read,
+        "notification_email smtp_server smtp_alert smtp_alert_vrrp smtp_alert_checker no_checker_emails",
+    ),
+    (
+        "global_defs",
+        Unsupported(
+            "onemac has no SNMP or D-Bus interface. Monitor it as docs/how-to/monitoring.md describes",
+        ),
+        "enable_traps enable_snmp_vrrp enable_snmp_keepalived enable_snmp_rfc enable_snmp_rfcv2 enable_snmp_rfcv3 enable_snmp_checker enable_dbus",
     ),
     (
         "global_defs",
@@ -126,17 +133,7 @@ const TABLE: &[(&str, Handling, &str)] = &[
     (
         "global_defs",
         Irrelevant,
-        "snmp_socket enable_traps enable_snmp_vrrp enable_snmp_keepalived enable_snmp_rfc",
-    ),
-    (
-        "global_defs",
-        Irrelevant,
-        "enable_snmp_rfcv2 enable_snmp_rfcv3 enable_snmp_checker snmp_vs_stats_update_interval",
-    ),
-    (
-        "global_defs",
-        Irrelevant,
-        "snmp_rs_stats_update_interval enable_dbus dbus_service_name dbus_no_interface_name",
+        "snmp_socket snmp_vs_stats_update_interval snmp_rs_stats_update_interval dbus_service_name dbus_no_interface_name",
     ),
     (
         "global_defs",
@@ -155,12 +152,7 @@ const TABLE: &[(&str, Handling, &str)] = &[
     (
         "global_defs",
         Irrelevant,
-        "notification_email_from smtp_server smtp_helo_name smtp_connect_timeout smtp_alert",
-    ),
-    (
-        "global_defs",
-        Irrelevant,
-        "smtp_alert_vrrp smtp_alert_checker no_email_faults no_checker_emails rs_init_notifies",
+        "notification_email_from smtp_helo_name smtp_connect_timeout no_email_faults rs_init_notifies",
     ),
     ("global_defs", Irrelevant, "vrrp_notify_priority_changes fifo_write_vrrp_states_on_reload"),
     // Master election and gratuitous ARP.
@@ -191,7 +183,7 @@ const TABLE: &[(&str, Handling, &str)] = &[
     ("vrrp_sync_group", Read, "track_script track_interface track_process"),
     ("vrrp_sync_group", Unsupported(TRACKING_NOTE), "track_file track_bfd"),
     ("vrrp_sync_group", Read, "notify notify_master notify_backup notify_fault notify_stop"),
-    ("vrrp_sync_group", Unsupported(EVENTS), "smtp_alert"),
+    ("vrrp_sync_group", Read, "smtp_alert"),
     (
         "vrrp_instance",
         Read,
@@ -208,20 +200,17 @@ const TABLE: &[(&str, Handling, &str)] = &[
         Unsupported("not supported. The `stopped` hooks run when a reload removes a service"),
         "notify_deleted",
     ),
-    ("vrrp_instance", Unsupported(EVENTS), "notify_master_rx_lower_pri smtp_alert"),
+    ("vrrp_instance", Unsupported(EVENTS), "notify_master_rx_lower_pri"),
+    ("vrrp_instance", Read, "smtp_alert preempt use_vmac use_vmac_addr"),
     ("vrrp_instance", Unsupported(ACCEPT_MODE_NOTE), "no_accept"),
-    ("vrrp_instance", Irrelevant, "use_vmac use_vmac_addr vmac_xmit_base use_ipvlan unicast_fault_no_peer"),
+    ("vrrp_instance", Irrelevant, "vmac_xmit_base use_ipvlan unicast_fault_no_peer"),
     (
         "vrrp_instance",
         Irrelevant,
         "check_unicast_src old_unicast_checksum native_ipv6 dont_track_primary mcast_dst_ip",
     ),
     ("vrrp_instance", Irrelevant, "track_src_ip unicast_ttl version no_virtual_ipaddress"),
-    (
-        "vrrp_instance",
-        Irrelevant,
-        "promote_secondaries linkbeat_use_polling v3_checksum_as_v2 accept preempt",
-    ),
+    ("vrrp_instance", Irrelevant, "promote_secondaries linkbeat_use_polling v3_checksum_as_v2 accept"),
     ("vrrp_instance", Irrelevant, "skip_check_adv_addr debug notify_priority_changes garp_master_delay"),
     ("vrrp_instance", Irrelevant, "garp_master_refresh garp_master_repeat garp_master_refresh_repeat"),
     ("vrrp_instance", Irrelevant, "garp_lower_prio_delay garp_lower_prio_repeat"),
@@ -254,9 +243,9 @@ const TABLE: &[(&str, Handling, &str)] = &[
     (
         "virtual_server",
         Read,
-        "sorry_server sorry_server_lvs_method real_server hysteresis inhibit_on_failure",
+        "sorry_server sorry_server_lvs_method real_server hysteresis inhibit_on_failure smtp_alert",
     ),
-    ("virtual_server", Unsupported(EVENTS), "smtp_alert quorum_up quorum_down"),
+    ("virtual_server", Unsupported(EVENTS), "quorum_up quorum_down"),
     (
         "virtual_server",
         Unsupported("not supported; persistence uses the client's IP address"),
@@ -276,8 +265,8 @@ const TABLE: &[(&str, Handling, &str)] = &[
         "delay_loop virtualhost HTTP_GET SSL_GET TCP_CHECK UDP_CHECK SMTP_CHECK DNS_CHECK MISC_CHECK",
     ),
     ("real_server", Unsupported(NO_CHECK), "PING_CHECK BFD_CHECK FILE_CHECK"),
-    ("real_server", Unsupported(EVENTS), "notify_up notify_down smtp_alert"),
-    ("real_server", Read, "inhibit_on_failure"),
+    ("real_server", Unsupported(EVENTS), "notify_up notify_down"),
+    ("real_server", Read, "inhibit_on_failure smtp_alert"),
     ("real_server", Irrelevant, "alpha warmup snmp_name"),
     // Keywords common to all checks, and to all checks that open a connection.
     ("check", Read, "retry delay_before_retry delay_loop"),

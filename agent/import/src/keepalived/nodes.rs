@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 
+use super::command::NodeFiles;
 use super::election::Candidate;
 use super::vrrp::Instance;
 use super::{ConfigFile, expand, read_node};
@@ -28,7 +29,8 @@ pub(super) fn read(files: &[ConfigFile<'_>], find_file: Option<FindFile>) -> Res
     for (index, file) in files.iter().enumerate() {
         let is_repeated = files[..index].iter().any(|earlier| earlier.text == file.text);
         let hosts = expand::hosts(file.text);
-        let mut read = |host: Option<&str>| read_node((file.text, offset), host, find_file, &mut usage);
+        let own_files = find_file.map(|find| NodeFiles { find, copy: file.directory });
+        let mut read = |host: Option<&str>| read_node((file.text, offset), host, own_files, &mut usage);
         if hosts.is_empty() {
             let is_unique = files.iter().filter(|other| other.name == file.name).count() == 1;
             let name = file.name.filter(|_| is_unique && files.len() > 1);

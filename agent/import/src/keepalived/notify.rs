@@ -1,14 +1,17 @@
 //! Converts the `notify*` scripts of instances and sync groups into role hooks.
 
+use std::rc::Rc;
+
 use onemac_config::{Role, RoleHook};
 
 use super::Reader;
-use super::command::{PER_HOST_ADVICE, Purpose, shell_join};
+use super::command::{Command, PER_HOST_ADVICE, Purpose, shell_join};
 use super::election::Candidate;
 use super::syntax::Statement;
 use super::tracking::Tracker;
 use crate::assemble::Source;
 use crate::notes::Note;
+use crate::scripts::Analysis;
 
 /// For each role, the keyword of its script and the state that is passed to the general `notify` script.
 const STATES: [(Role, &str, &str); 4] = [
@@ -18,16 +21,17 @@ const STATES: [(Role, &str, &str); 4] = [
     (Role::Stopped, "notify_stop", "STOP"),
 ];
 
-const HOOKS: &str = "`role_hooks`: hooks run one at a time, and each is killed after its `timeout`. If a hook starts the server, add a \
-                     `check` with `active_only: true`, so that a crash causes a failover";
+const HOOKS: &str = "`role_hooks`: hooks run one at a time, and each is killed after its `timeout` (60 s). A script must start anything \
+                     that runs for longer in the background";
 const PRIORITY: &str = "`role_hooks`: every host passes the preferred node's configured priority to the `notify` script. Check \
-                        whether the script uses its fourth argument";
+                        what the script does with that fourth argument";
 
 /// A script that runs when a node enters a state.
 #[derive(Clone)]
 pub(super) struct Script {
-    line: usize,
-    role: Role,
+    pub(super) line: usize,
+    pub(super) role: Role,
+    pub(super) analysis: Rc<Analysis>,
     command: Vec<String>,
     user: String,
     /// Whether this is the general `notify` script, whose last argument is the node's priority.
@@ -70,16 +74,15 @@ impl Reader<'_> {
             );
             self.add_placeholder_once(Note::new(ignored.line, what));
         }
-        let command = self
-            .command(statement, statement.value().unwrap_or_default(), keyword, Purpose::Notification)?
-            .words;
-        let user = statement.word(2).map_or_else(|| self.user(None), str::to_owned);
+        let Command { words: command, analysis } =
+            self.command(statement, statement.value().unwrap_or_default(), keyword, Purpose::Notification)?;
+        let user = self.user(statement.word(2));
         if let Some(group) = statement.word(3).filter(|group| *group != user) {
             let what =
                 "onemac runs a command with the primary group of its user. Make sure that this is sufficient";
             self.report_unsupported(statement, format_args!("the group `{group}` is ignored: {what}"));
         }
-        Some(Script { line: statement.line, role, command, user, is_general: false })
+        Some(Script { line: statement.line, role, analysis, command, user, is_general: false })
     }
 }
 
@@ -113,7 +116,9 @@ pub(super) fn hooks(
         source.lost.push(Note::new(other.line, what));
     }
     source.add_placeholder_once(Note::general(HOOKS));
-    if chosen.scripts.iter().any(|script| script.is_general) {
+    let reads_priority =
+        |script: &Script| ["$4", "${4", "argv[4]"].iter().any(|it| script.analysis.code.contains(it));
+    if chosen.scripts.iter().any(|script| script.is_general && reads_priority(script)) {
         source.add_placeholder_once(Note::general(PRIORITY));
     }
     // A weighted tracker makes a node a backup, whereas any failed check gives a host the role `fault`.
@@ -146,6 +151,14 @@ pub(super) fn hooks(
 /// Returns what must be the same on all nodes.
 fn effect(script: &Script) -> (Role, &[String], &str) {
     (script.role, &script.command[..script.command.len() - usize::from(script.is_general)], &script.user)
+}
+
+/// Reports an instance that only runs scripts. Such scripts usually move an address by other means.
+pub(super) fn report_without_vips(scripts: &[Script], source: &mut Source) {
+    let what = "this instance has no `virtual_ipaddress`, so its scripts were not imported: a service needs a VIP. If they move an \
+                address, add it as a `virtual_ipaddress` to your copies of the files, and import again. For an address that a \
+                provider's API moves, see docs/how-to/routed-clouds.md";
+    source.lost.extend(scripts.first().map(|script| Note::new(script.line, what)));
 }
 
 /// Reports scripts that cannot be imported because this cluster serves none of their instance's addresses.

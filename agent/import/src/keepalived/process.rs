@@ -4,7 +4,6 @@ use super::command::{ENV_BINARY, shell_join};
 use super::syntax::Statement;
 use super::tracking::{COUNT_MAX, Kind, POLLING, Timing, Tracker, interface};
 use super::{Reader, number};
-use crate::scripts;
 
 /// The kernel truncates the name of a process to this many bytes.
 const NAME_MAX: usize = 15;
@@ -13,18 +12,17 @@ impl Reader<'_> {
     /// Reads an entry of `track_process` together with its `vrrp_track_process`.
     pub(super) fn process(&mut self, entry: &Statement) -> Option<Tracker> {
         let name = entry.keyword();
-        let block = self.processes.get(name).copied();
-        let process = block.and_then(|block| block.all("process").find(|it| it.value().is_some()));
-        let Some((block, process)) = block.zip(process) else {
-            let what = format_args!(
-                "the vrrp_track_process `{name}` is not defined in this file, or has no `process`"
+        let block = self.definition(entry, "vrrp_track_process", self.processes.get(name).copied())?;
+        let Some(process) = block.all("process").find(|it| it.value().is_some()) else {
+            self.report_ignored(
+                entry,
+                format_args!("the vrrp_track_process `{name}` has no `process`, so it was left out"),
             );
-            self.report_unsupported(entry, what);
             return None;
         };
         self.review_once(block);
         let mut command = self.pgrep(block, process);
-        if scripts::analyse(&command, self.find_file).cannot_run.is_some() {
+        if self.analyse(&command).cannot_run.is_some() {
             let what = format_args!(
                 "process {name}: the check needs pgrep, which this machine lacks. Install procps on every host"
             );

@@ -57,6 +57,19 @@ pub(super) fn merge(source: &mut Source, others: Vec<Vec<VirtualService>>) {
     }
 }
 
+/// Reports virtual servers whose addresses keepalived does not manage at all.
+pub(super) fn report_missing_vrrp(source: &mut Source) {
+    let Some(first) = source.services.first() else { return };
+    let what = "no vrrp_instance has a VIP, so something else brings the virtual servers' addresses to this host. onemac adds and \
+                announces them itself: they cannot be a host's own addresses, and must be removed from all interfaces before the agent \
+                starts. Follow docs/how-to/director-mode.md instead of the migration guide's cutover";
+    let is_own_address = source.services.iter().any(|service| {
+        matches!(service.target, Target::Address { address, .. } if service.servers.iter().any(|it| it.address == address))
+    });
+    let notes = if is_own_address { &mut source.lost } else { &mut source.to_fill_in };
+    notes.push(Note::new(first.line, what));
+}
+
 /// Whether each node lists itself as the only real server.
 fn lists_itself(copies: &[(usize, VirtualService)], hosts: &[Director]) -> bool {
     let mut seen = HashSet::new();

@@ -1,15 +1,17 @@
 //! Converts `track_script`, `track_process` and `track_interface` into the health checks and the tracked interfaces of a service.
 
 use std::collections::HashSet;
+use std::rc::Rc;
 use std::time::Duration;
 
 use onemac_config::{Check, CheckKind};
 
 use super::command::{Purpose, negate};
 use super::syntax::Statement;
-use super::vrrp::members;
+use super::vrrp::{device, members, vip_entries};
 use super::{Reader, number, word_after};
 use crate::assemble::is_valid_interface;
+use crate::scripts::Analysis;
 
 /// Maximum number of entries that are read from a list of trackers.
 const MAX_TRACKERS: usize = 64;
@@ -35,8 +37,10 @@ pub(super) struct Tracker {
     pub(super) is_bonus: bool,
     /// Why a failure of this weighted tracker has no effect under keepalived, if it has none.
     pub(super) ignored: Option<&'static str>,
-    /// Whether the script causes a failover by stopping keepalived, whatever its weight is.
-    pub(super) controls_keepalived: bool,
+    /// What the script was found to do.
+    pub(super) analysis: Rc<Analysis>,
+    /// Whether it tests a server that runs only on the master.
+    pub(super) active_only: bool,
 }
 
 #[derive(Clone)]
@@ -95,6 +99,7 @@ impl Tracker {
             timeout,
             fall,
             rise,
+            active_only: self.active_only,
             ..Check::new(CheckKind::Exec { command: self.command.clone(), user })
         }
     }
@@ -128,9 +133,14 @@ impl<'a> Reader<'a> {
             group.get("sync_group_tracking_weight").or_else(|| group.get("global_tracking")).is_some()
         });
         // These rules follow `vrrp_complete_instance` and `sync_group_tracking_init` in keepalived's vrrp.c.
+        let bans_weights = if keeps_weights {
+            is_owner.then_some("at priority 255")
+        } else {
+            Some("in a sync group's members without `sync_group_tracking_weight`")
+        };
         let of_members: Vec<Vec<Tracker>> =
-            instances.iter().map(|block| self.listed_trackers(block)).collect();
-        let mut trackers = group.map(|group| self.listed_trackers(group)).unwrap_or_default();
+            instances.iter().map(|block| self.listed_trackers(block, bans_weights)).collect();
+        let mut trackers = group.map(|group| self.listed_trackers(group, None)).unwrap_or_default();
         for tracker in trackers.iter_mut().filter(|_| is_owner) {
             tracker.weight = 0;
         }
@@ -143,9 +153,6 @@ impl<'a> Reader<'a> {
                     tracker.weight = 0;
                     None
                 }
-                Kind::Script { .. } if !keeps_weights => Some(
-                    "it has a `weight`, which is not allowed in a sync group's members without `sync_group_tracking_weight`",
-                ),
                 _ if is_owner => Some("it has a `weight`, which is not allowed at priority 255"),
                 _ if !of_members.iter().all(has_it) => Some(
                     "its `weight` does not apply to all members of the sync group, and they only move together",
@@ -154,12 +161,15 @@ impl<'a> Reader<'a> {
             };
             trackers.push(tracker);
         }
-        // An instance also tracks its own interface. A director notices a dead link to its real servers through their checks.
-        for block in instances
-            .iter()
-            .filter(|block| !self.has_virtual_servers && block.get("dont_track_primary").is_none())
-        {
-            trackers.extend(self.interface_of(block).map(|name| interface(block.line, &name)));
+        // An instance also tracks its own interface and those of its VIPs. A director notices a dead link to its real servers
+        // through their checks.
+        for block in instances.iter().filter(|_| !self.has_virtual_servers) {
+            let own = self.interface_of(block);
+            let entries =
+                vip_entries(block).filter(|entry| !entry.words.iter().any(|word| word == "no_track"));
+            let others = entries.filter_map(device).filter(|name| Some(name) != own.as_ref());
+            let own = own.clone().filter(|_| block.get("dont_track_primary").is_none());
+            trackers.extend(own.into_iter().chain(others).map(|name| interface(block.line, &name)));
         }
         trackers.sort_by_key(|tracker| tracker.ignored.is_some());
         let mut titles = HashSet::new();
@@ -167,8 +177,9 @@ impl<'a> Reader<'a> {
         trackers
     }
 
-    /// Reads the trackers that an instance or a sync group lists itself.
-    fn listed_trackers(&mut self, block: &Statement) -> Vec<Tracker> {
+    /// Reads the trackers that an instance or a sync group lists itself. `bans_weights` describes the block if keepalived
+    /// discards its weighted scripts.
+    fn listed_trackers(&mut self, block: &Statement, bans_weights: Option<&str>) -> Vec<Tracker> {
         let mut trackers = Vec::new();
         for keyword in ["track_script", "track_process", "track_interface"] {
             let mut names = HashSet::new();
@@ -176,7 +187,7 @@ impl<'a> Reader<'a> {
                 block.all(keyword).flat_map(|list| &list.block).filter(|it| names.insert(it.keyword()));
             for entry in entries.by_ref().take(MAX_TRACKERS) {
                 trackers.extend(match keyword {
-                    "track_script" => self.script(entry),
+                    "track_script" => self.script(entry, bans_weights),
                     "track_process" => self.process(entry),
                     _ => Some(self.weighted(interface(entry.line, entry.keyword()), entry, None)),
                 });
@@ -198,33 +209,72 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads an entry of `track_script` together with its `vrrp_script`.
-    fn script(&mut self, entry: &Statement) -> Option<Tracker> {
-        let name = entry.keyword();
-        let Some(script) = self.scripts.get(name).copied() else {
-            self.report_unsupported(
-                entry,
-                format_args!("the vrrp_script `{name}` is not defined in this file"),
-            );
-            return None;
+    /// Returns the block that an entry refers to. keepalived reads its file once, so it only finds a block further up.
+    pub(super) fn definition(
+        &mut self,
+        entry: &Statement,
+        keyword: &str,
+        block: Option<&'a Statement>,
+    ) -> Option<&'a Statement> {
+        let why = match block {
+            Some(block) if block.line <= entry.line => return Some(block),
+            Some(_) => "is defined only further down",
+            None => "is not defined",
         };
+        let what = format!(
+            "the {keyword} `{}` {why}, so keepalived ignores it, and it was left out. If it should cause a failover, define it \
+             above this block and import again",
+            entry.keyword()
+        );
+        self.report_ignored(entry, what);
+        None
+    }
+
+    /// Reads an entry of `track_script` together with its `vrrp_script`.
+    fn script(&mut self, entry: &Statement, bans_weights: Option<&str>) -> Option<Tracker> {
+        let name = entry.keyword();
+        let script = self.definition(entry, "vrrp_script", self.scripts.get(name).copied())?;
+        if let Some(place) = bans_weights
+            && self.weight(entry, script.get("weight")) != 0
+        {
+            let what = format_args!(
+                "script {name} was left out, because keepalived ignores a script with a `weight` {place}. If it should cause a \
+                 failover, remove the `weight` and import again"
+            );
+            self.report_ignored(entry, what);
+            return None;
+        }
         if let Some(more) = entry.value().filter(|word| *word != "weight") {
             let what = "keepalived reads only one script per line. Move it to a line of its own";
-            self.report_unsupported(entry, format_args!("`{more}` is ignored: {what}"));
+            self.report_ignored(entry, format_args!("`{more}` is ignored: {what}"));
         }
         self.review_once(script);
         let path = script.get("script");
         let text = path.and_then(Statement::value).unwrap_or_default();
         let command =
             self.command(path.unwrap_or(script), text, &format!("script {name}"), Purpose::Tracker)?;
-        let kind = Kind::Script { timing: self.script_timing(script), user: self.user(script.get("user")) };
+        let kind = Kind::Script {
+            timing: self.script_timing(script),
+            user: self.user(script.get("user").and_then(Statement::value)),
+        };
         let tracker = Tracker {
             kind,
             command: command.words,
-            controls_keepalived: command.controls_keepalived,
+            analysis: command.analysis,
             ..interface(entry.line, name)
         };
         Some(self.weighted(tracker, entry, script.get("weight")))
+    }
+
+    fn weight(&mut self, entry: &Statement, default: Option<&Statement>) -> i16 {
+        let weight = word_after(entry, "weight").or_else(|| default?.value()).and_then(|text| {
+            let weight = text.parse::<i16>().ok().filter(|weight| (-254..=254).contains(weight));
+            self.read(
+                entry,
+                weight.ok_or_else(|| format!("the weight `{text}` must be -254 to 254; 0 is used instead")),
+            )
+        });
+        weight.unwrap_or(0)
     }
 
     /// Applies `weight N [reverse]` from the entry, or else from the script's own `weight` line.
@@ -234,14 +284,7 @@ impl<'a> Reader<'a> {
         entry: &Statement,
         default: Option<&Statement>,
     ) -> Tracker {
-        let weight = word_after(entry, "weight").or_else(|| default?.value()).and_then(|text| {
-            let weight = text.parse::<i16>().ok().filter(|weight| (-254..=254).contains(weight));
-            self.read(
-                entry,
-                weight.ok_or_else(|| format!("the weight `{text}` must be -254 to 254; 0 is used instead")),
-            )
-        });
-        let weight = weight.unwrap_or(0);
+        let weight = self.weight(entry, default);
         let is_reversed = entry.word(3).or_else(|| default?.word(2)) == Some("reverse");
         if is_reversed {
             tracker.command = negate(&tracker.command);
@@ -274,9 +317,8 @@ impl<'a> Reader<'a> {
                 .map(|count| count.clamp(1, COUNT_MAX))
         };
         let (fall, rise) = (count("fall").unwrap_or(1), count("rise").unwrap_or(1));
-        self.note_stretched_interval(script, interval, timeout);
         let time = |seconds: f64| Duration::from_millis((seconds * 1000.0).round() as u64);
-        Timing { interval: time(interval.max(timeout)), timeout: time(timeout), fall, rise }
+        Timing { interval: time(interval), timeout: time(timeout), fall, rise }
     }
 }
 
@@ -292,6 +334,7 @@ pub(super) fn interface(line: usize, name: &str) -> Tracker {
         weight: 0,
         is_bonus: false,
         ignored: None,
-        controls_keepalived: false,
+        analysis: Rc::default(),
+        active_only: false,
     }
 }

@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_config::{Flag, Method, Protocol, Scheduler, Tunnel};
+use onemac_config::{Flag, Keyword, Method, Protocol, Tunnel};
 
 use super::addresses::addresses;
 use super::syntax::Statement;
@@ -109,11 +109,11 @@ impl Reader<'_> {
                     }
                     Err(what) => Err(format!("{what}; {} is used instead", service.scheduler)),
                 },
-                "sh-port" | "sh-fallback" if service.scheduler != Scheduler::Sh => {
-                    Err(ignored(keyword, "sh"))
-                }
-                "mh-port" | "mh-fallback" if service.scheduler != Scheduler::Mh => {
-                    Err(ignored(keyword, "mh"))
+                "sh-port" | "sh-fallback" | "mh-port" | "mh-fallback"
+                    if !keyword.starts_with(service.scheduler.as_str()) =>
+                {
+                    self.report_ignored(statement, ignored(keyword, &keyword[..2]));
+                    Ok(())
                 }
                 "ops" | "sh-port" | "sh-fallback" | "mh-port" | "mh-fallback" | "flag-1" | "flag-2"
                 | "flag-3" => flag(keyword).map(|flag| service.flags.push(flag)),

@@ -10,6 +10,7 @@ use super::notify::{self, Script};
 use super::syntax::Statement;
 use super::tracking::Tracker;
 use super::{Reader, is_off, number, word_after};
+use crate::scripts::IS_ACTIVE;
 
 pub(super) const DEFAULT_PRIORITY: u8 = 100;
 /// Priority of the node that owns the address, which always preempts and ignores weights.
@@ -40,6 +41,7 @@ pub(super) struct Instance {
     pub(super) peers: Vec<IpAddr>,
     /// Whether it has `virtual_routes` or runs conntrackd, as routers do.
     pub(super) has_routing_settings: bool,
+    pub(super) has_virtual_mac: bool,
 }
 
 /// The timing of an instance's advertisements.
@@ -85,9 +87,9 @@ impl Reader<'_> {
         let is_strict = self.strict(block, is_owner);
         let starts_as_master = if is_strict || state.is_none() { is_owner } else { state == Some("MASTER") };
         let (preempt, preempt_delay) = self.preemption(block, starts_as_master || is_owner, is_strict);
-        let entries = ["virtual_ipaddress", "virtual_ipaddress_excluded"].map(|keyword| block.all(keyword));
-        let entries = entries.into_iter().flatten().flat_map(|list| &list.block);
-        let vips: Vec<Vip> = entries.filter_map(|entry| self.vip(entry, interface.as_deref())).collect();
+        let vips: Vec<Vip> =
+            vip_entries(block).filter_map(|entry| self.vip(entry, interface.as_deref())).collect();
+        self.report_labels(block);
         let source = block.get("unicast_src_ip").or_else(|| block.get("mcast_src_ip"));
         let source = source.and_then(|statement| self.node_address(statement, statement.value()));
         let mut peers = Vec::new();
@@ -111,8 +113,8 @@ impl Reader<'_> {
         let trackers = self.trackers(block, group, is_owner);
         let blocks = self.failing_together(block, group).into_iter().chain(group);
         let scripts: Vec<Script> = blocks.flat_map(|block| self.notify_scripts(block)).collect();
-        if vips.is_empty() && group.is_none() {
-            notify::report_unused(&scripts, &mut self.source);
+        if self.failing_together(block, group).iter().all(|member| vip_entries(member).next().is_none()) {
+            notify::report_without_vips(&scripts, &mut self.source);
         }
         self.instances.push(Instance {
             line: block.line,
@@ -132,7 +134,21 @@ impl Reader<'_> {
             source,
             peers,
             has_routing_settings,
+            has_virtual_mac: block.get("use_vmac").or(block.get("use_vmac_addr")).is_some()
+                || vip_entries(block).any(|entry| entry.words.iter().any(|word| word == "use_vmac")),
         });
+    }
+
+    fn report_labels(&mut self, instance: &Statement) {
+        let (lines, labels): (Vec<usize>, Vec<&str>) =
+            vip_entries(instance).filter_map(|entry| Some((entry.line, word_after(entry, "label")?))).unzip();
+        let Some(line) = lines.first() else { return };
+        let what = format!(
+            "`label {}` is dropped, because onemac does not label addresses. Anything that looks for a label to find the master must \
+             run `{IS_ACTIVE}` instead",
+            labels.join(", ")
+        );
+        self.add_placeholder_once(crate::Note::new(*line, what));
     }
 
     fn adverts(&mut self, block: &Statement) -> Adverts {
@@ -200,14 +216,14 @@ impl Reader<'_> {
             self.report_unsupported(entry, format_args!("`{text}` is the broadcast address of its subnet, so it is imported without the prefix length"));
         }
         let length = length.filter(|length| !is_broadcast(length));
-        let interface = word_after(entry, "dev").map(strip_label);
-        let is_virtual = interface.as_deref().is_some_and(|name| !receives_traffic(name));
+        let interface = device(entry);
+        let is_virtual = interface.is_none() && word_after(entry, "dev").is_some();
         let has_route = !is_virtual && !entry.words.iter().any(|word| word == "noprefixroute");
         Some(Vip {
             line: entry.line,
             address,
             prefix: length.filter(|length| has_route && *length < bits),
-            interface: interface.filter(|_| !is_virtual).or_else(|| default_interface.map(str::to_owned)),
+            interface: interface.or_else(|| default_interface.map(str::to_owned)),
         })
     }
 
@@ -237,7 +253,9 @@ impl Reader<'_> {
             }
             return (true, None);
         }
-        let preempt = block.get("nopreempt").is_none();
+        let last =
+            block.block.iter().map(Statement::keyword).rfind(|it| ["preempt", "nopreempt"].contains(it));
+        let preempt = last != Some("nopreempt");
         (preempt, delay.filter(|delay| preempt && !is_strict && !delay.is_zero()))
     }
 
@@ -259,7 +277,8 @@ impl Reader<'_> {
     }
 
     fn node_address(&mut self, statement: &Statement, text: Option<&str>) -> Option<IpAddr> {
-        let text = text.unwrap_or_default();
+        // keepalived accepts and ignores a prefix length.
+        let text = text.and_then(|text| text.split('/').next()).unwrap_or_default();
         self.read(
             statement,
             text.parse().map_err(|_| format!("`{text}` is not an IP address; this host is skipped")),
@@ -272,10 +291,23 @@ impl Reader<'_> {
             let is_address = word.split('/').next().is_some_and(|text| text.parse::<IpAddr>().is_ok());
             if is_address && !["brd", "broadcast", "peer"].contains(&before.as_str()) {
                 let what = "keepalived reads only one address per line. Move it to a line of its own";
-                self.report_unsupported(entry, format_args!("`{word}` is ignored: {what}"));
+                self.report_ignored(entry, format_args!("`{word}` is ignored: {what}"));
             }
         }
     }
+}
+
+/// The entries of an instance's address lists.
+pub(super) fn vip_entries(instance: &Statement) -> impl Iterator<Item = &Statement> {
+    instance
+        .all("virtual_ipaddress")
+        .chain(instance.all("virtual_ipaddress_excluded"))
+        .flat_map(|list| &list.block)
+}
+
+/// Returns the `dev` of an address, if client traffic can arrive there.
+pub(super) fn device(entry: &Statement) -> Option<String> {
+    word_after(entry, "dev").map(strip_label).filter(|name| receives_traffic(name))
 }
 
 /// The names of a sync group's instances.

@@ -7,7 +7,7 @@ const VIP: &str = "192.0.2.80";
 pub(super) fn import(texts: &[String], options: Options<'_>) -> (ClusterConfig, Imported) {
     let names = ["a", "b", "c"].map(Some);
     let files: Vec<ConfigFile<'_>> =
-        names.into_iter().zip(texts).map(|(name, text)| ConfigFile { name, text }).collect();
+        names.into_iter().zip(texts).map(|(name, text)| ConfigFile { name, text, directory: name }).collect();
     let imported = keepalived_cluster(&files, options).unwrap();
     (parse(&imported.yaml), imported)
 }
@@ -150,7 +150,7 @@ fn differences_between_nodes_are_reported_in_the_right_file() {
             [plain, instance("one", "notify /bin/x", VIP)],
             "f:1: instance one: the nodes have different notify",
         ),
-        ([instance("one", "", VIP), instance("one", "smtp_alert", VIP)], "f:10: `smtp_alert`"),
+        ([instance("one", "", VIP), instance("one", "no_accept", VIP)], "f:10: `no_accept`"),
         ([balanced("10.0.0.2"), balanced("10.0.0.3")], "f:24: this virtual server differs"),
         (
             [instance("one", "", "192.0.2.1"), balanced("10.0.0.3")],
@@ -281,4 +281,20 @@ fn arguments_that_differ_between_the_nodes_are_named() {
         notes.contains("(`/bin/ping peer1`) where another tracks script s (`/bin/ping peer2`)"),
         "{notes}"
     );
+}
+
+#[test]
+fn current_master_stays_first_without_preemption() {
+    let [own, vip] = ["192.0.2.12", VIP].map(|text| text.parse().unwrap());
+    for (first, second, name, addresses, expected) in [
+        ("nopreempt", "unicast_src_ip 192.0.2.12", "", &[own, vip][..], "b a"),
+        ("nopreempt", "", "b.example.org", &[vip], "b a"),
+        ("nopreempt", "", "b", &[own], "a b"),
+        ("nopreempt\npreempt", "", "b", &[vip], "a b"),
+    ] {
+        let options = Options { machine: crate::Machine { name, addresses }, ..Options::default() };
+        let (config, imported) = import(&pair([&format!("priority 150\n{first}"), second]), options);
+        assert_eq!(order(&config), expected);
+        assert_eq!(imported.yaml.contains("current master"), first == "nopreempt");
+    }
 }

@@ -74,7 +74,7 @@ fn reports_scripts_that_behave_differently() {
             SCRIPT.to_owned() + &one("track_script {\ns\n}\nnotify_fault /bin/page"),
             "runs the scripts for BACKUP",
         ),
-        (one("") + &instance("two", "notify_master /bin/up", ""), "no VIP of its instance"),
+        (one("") + &instance("two", "notify_master /bin/up", ""), "routed-clouds.md"),
         (one("notify_master /bin/up") + &virtual_server("", ""), "every host is an active director"),
     ] {
         let (_, notes) = hooks(&text);
@@ -86,4 +86,24 @@ fn reports_scripts_that_behave_differently() {
 fn first_of_repeated_scripts_counts() {
     let text = instance("one", "notify_master /bin/first\nnotify_master /bin/second", "192.0.2.1");
     assert_eq!(hooks(&text), (vec!["active as root: /bin/first".to_owned()], String::new()));
+}
+
+#[test]
+fn check_of_a_server_that_hooks_start_runs_only_on_the_active_host() {
+    for (script, on_master, on_backup, is_set, is_noted) in [
+        ("pidof web", "systemctl start web.service", "systemctl stop web", true, true),
+        ("pidof web", "service web restart", "/etc/init.d/web stop", true, true),
+        ("curl localhost", "systemctl start web", "systemctl stop web", false, true),
+        ("pidof web", "systemctl start web", "true", false, true),
+        ("pidof web", "systemctl restart web", "true", false, false),
+    ] {
+        let settings =
+            format!("track_script {{\ns\n}}\nnotify_master \"{on_master}\"\nnotify_backup \"{on_backup}\"");
+        let texts = nodes::pair([&format!("priority 110\n{settings}"), &settings]);
+        let (config, notes) =
+            nodes::cluster(&texts.map(|text| SCRIPT.replace("/bin/s", &format!("\"{script}\"")) + &text));
+        let service = &config.services[0];
+        let found = (service.check[0].active_only, service.preempt, notes.contains("active_only"));
+        assert_eq!(found, (is_set, !is_set, is_noted), "{script}, {on_master}: {notes}");
+    }
 }

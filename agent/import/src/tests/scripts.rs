@@ -8,7 +8,10 @@ fn find_file(path: &str) -> Option<File> {
     let text = match path {
         "/stops" => "#!/bin/sh\npidof nginx || systemctl stop keepalived\n",
         "/sockets" => "#!/bin/sh\nss -ltnp | grep -q nginx\n",
-        "/fine" | "/plain" | "/bin/sh" => "",
+        "/etc/passwd" => "root:x:0:0\nkeepalived_script:x:9:9\n",
+        "/needs" => "pidof keepalived",
+        "b/probe" => "ip address | grep -q 192.0.2.80 && promote",
+        "/etc/keepalived/probe" | "/fine" | "/plain" | "/bin/sh" => "",
         _ => return None,
     };
     Some(File { is_executable: path != "/plain", text: Some(text.into()) })
@@ -18,6 +21,8 @@ fn find_file(path: &str) -> Option<File> {
 fn reports_scripts_that_would_not_work() {
     for (script, expected) in [
         ("/fine", ""),
+        ("/fine\nuser bob", "bob, who is not in"),
+        ("/needs", "tests whether keepalived is running"),
         ("/gone", "/gone does not exist on this machine"),
         ("\"killall -0 haproxy\"", "killall does not exist on this machine"),
         ("/plain", "`chmod +x /plain`"),
@@ -38,9 +43,34 @@ fn reports_scripts_that_would_not_work() {
     }
 }
 
+fn import_pair(script: &str) -> (ClusterConfig, Imported) {
+    let text = tracking(&format!("script {script}"), "s");
+    nodes::import(&[text.clone(), text], Options { find_file: Some(find_file), ..Options::default() })
+}
+
+#[test]
+fn each_node_has_its_own_copy_of_a_script() {
+    let lost = import_pair("/etc/keepalived/probe").1.lost;
+    assert!(
+        lost.len() == 1 && lost[0].line == Some(14) && lost[0].what.contains("onemac status --check"),
+        "{lost:?}"
+    );
+}
+
+#[test]
+fn script_that_is_not_executable_is_left_out() {
+    assert_eq!(import_pair("/plain").0.services[0].check, []);
+}
+
+#[test]
+fn default_user_is_keepalived_script_if_it_exists() {
+    assert!(import_pair("/fine").1.yaml.contains("keepalived_script"));
+}
+
 #[test]
 fn reports_weights_that_add_up() {
-    let text = tracking("script /bin/a\nweight 20", "s\nt") + "vrrp_script t {\nscript /bin/b\nweight 5\n}\n";
+    let text = "vrrp_script t {\nscript /bin/b\nweight 5\n}\n".to_owned()
+        + &tracking("script /bin/a\nweight 20", "s\nt");
     assert!(read(keepalived, &text).1.contains("the weights of script s and script t no longer add up"));
 }
 

@@ -46,3 +46,10 @@ fn weighted_failure_on_a_backup_runs_no_script() {
     let text = tracking("script /bin/a\nweight -60", "s").replace("eth0", "eth0\nnotify_backup /bin/down");
     assert!(!read(keepalived, &text).0.services[0].role_hooks[0].repeat);
 }
+
+#[test]
+fn long_timeout_does_not_stretch_the_interval() {
+    let (config, _) = read(keepalived, &tracking("script /bin/a\ninterval 2\ntimeout 15", "s"));
+    let check = &config.services[0].check[0];
+    assert_eq!((check.interval.as_secs(), check.timeout.as_secs()), (2, 15));
+}

@@ -83,7 +83,7 @@ fn unweighted_script_sets_all_failed_silent() {
 }
 
 #[test]
-fn ignored_script_is_reported() {
+fn ignored_script_is_left_out() {
     let group = |more: &str| format!("vrrp_sync_group g {{\ngroup {{\none\n}}\n{more}\n}}\n");
     for (weight, priority, group, asked) in [
         (-20, 255, String::new(), 1),
@@ -94,10 +94,8 @@ fn ignored_script_is_reported() {
     ] {
         let text = format!("vrrp_script s {{\nscript /bin/true\nweight {weight}\n}}\n{group}")
             + &instance("one", &format!("priority {priority}\ntrack_script {{\ns\n}}"), "192.0.2.1");
-        let notes = keepalived(&text).unwrap().lost;
-        let found =
-            notes.iter().filter(|note| note.what.contains("does not fail over when script s fails")).count();
-        assert_eq!(found, asked, "{text}: {notes:?}");
+        assert_eq!(review_notes(&text).matches("script s was left out").count(), asked, "{text}");
+        assert_eq!(read(keepalived, &text).0.services[0].check.len(), 1 - asked, "{text}");
     }
 }
 
@@ -126,14 +124,11 @@ fn sync_group_across_interfaces_is_a_router_only_if_the_operator_says_so() {
     let (config, imported) = import(None);
     assert!(!config.router && mentions(&imported.unknown, "--no-router"), "{imported:?}");
     let (config, imported) = import(Some(false));
-    assert!(
-        !config.router
-            && mentions(&imported.lost, "`--interface eth1`")
-            && mentions(&imported.lost, "its own agent")
-    );
+    assert!(!config.router && imported.lost.is_empty(), "{imported:?}");
     let (config, imported) = import(Some(true));
     assert_eq!(config.vips, ["10.0.0.7".parse::<std::net::IpAddr>().unwrap()]);
-    assert!(config.router && config.hosts[0].interface == "eth1" && mentions(&imported.lost, "masquerade"));
+    assert!(config.router && config.hosts[0].interface == "eth1" && imported.lost.is_empty());
+    assert_eq!(config.services[0].addresses[0].interface, "eth0");
 }
 
 #[test]
@@ -141,7 +136,7 @@ fn weights_in_a_sync_group_follow_keepalived() {
     let tracked = "track_script {\ns weight -60\n}";
     for (in_group, in_members, reason) in [
         (tracked, ["", ""], ""),
-        ("", [tracked, tracked], "without `sync_group_tracking_weight`"),
+        ("", [tracked, tracked], ""),
         ("sync_group_tracking_weight", [tracked, tracked], ""),
         ("sync_group_tracking_weight", [tracked, ""], "only move together"),
         ("track_interface {\neth1 weight -60\n}", ["", ""], ""),
@@ -165,7 +160,7 @@ fn udp_stays_tracked_for_nat_rules() {
 
 fn on_interface(text: &str, interface: &str) -> Result<Imported, crate::ImportErrors> {
     keepalived_cluster(
-        &[ConfigFile { name: None, text }],
+        &[ConfigFile { name: None, text, directory: None }],
         Options { interface: Some(interface), ..Options::default() },
     )
 }
@@ -248,10 +243,6 @@ pub(super) fn command(service: &Service) -> String {
     command.join(" ")
 }
 
-fn review_notes(text: &str) -> String {
-    keepalived(text).unwrap().placeholders.iter().map(|note| note.at("f")).collect::<Vec<_>>().join("\n")
-}
-
 #[test]
 fn reverse_inverts_script_result() {
     for (weight, entry, expected) in [
@@ -293,9 +284,14 @@ fn reports_words_that_keepalived_ignores() {
         (instance("one", "", "192.0.2.1 192.0.2.2/24"), "`192.0.2.2/24`"),
         (instance("one", "unicast_peer { 192.0.2.7 192.0.2.8 }", "192.0.2.1"), "`192.0.2.8`"),
         (instance("one", "priority 90 nopreempt", "192.0.2.1"), "`nopreempt`"),
-        (instance("one", "track_script s", "192.0.2.1"), "in braces"),
         (tracking(script, "s t"), "`t`"),
         (tracking("script /bin/probe --deep", "s"), "in quotes"),
+        (virtual_server("", "TCP_CHECK {\nconnect_tmeout 3\n}"), "unknown keyword"),
+    ] {
+        assert!(review_notes(&text).contains(part), "{text}");
+    }
+    for (text, part) in [
+        (instance("one", "track_script s", "192.0.2.1"), "in braces"),
         (tracking(&format!("{script}\nuser bob staff"), "s"), "`staff`"),
     ] {
         let (_, notes) = read(keepalived, &text);
@@ -328,8 +324,8 @@ fn flags_behaviour_differences_for_review() {
     };
     for (text, part) in [
         (with("", "state MASTER\nnopreempt"), "ignores `nopreempt`"),
-        (with("interval 2\ntimeout 7", ""), "every 7 s instead of 2 s"),
-        (virtual_server("delay_loop 2", "TCP_CHECK {\n}"), "every 5 s instead of 2 s"),
+        (instance("one", "", "192.0.2.9 label eth0:1"), "`label eth0:1` is dropped"),
+        (virtual_server("", ""), "director-mode.md"),
         (
             instance("one", "", "192.0.2.9") + &virtual_server("", ""),
             "192.0.2.1 is not in any `virtual_ipaddress`",

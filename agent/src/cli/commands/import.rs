@@ -4,11 +4,12 @@ mod input;
 
 use std::path::{Path, PathBuf};
 
-use onemac_import::{ConfigFile, ImportErrors, Note, Options, ipvsadm, keepalived_cluster};
+use onemac_import::{ConfigFile, ImportErrors, Machine, Note, Options, ipvsadm, keepalived_cluster};
 
-use self::input::Input;
+use self::input::{Input, copied_directory};
 use crate::cli::Import;
 use crate::doctor::find_program;
+use crate::util::addresses;
 use crate::util::error::Result;
 
 /// Maximum number of notes that are printed with each label.
@@ -22,16 +23,31 @@ pub fn import(source: &Import) -> Result<()> {
     let mut input = Input::default();
     let imported = match source {
         Import::Ipvsadm { file } => ipvsadm(&input.read(file, false)?),
-        Import::Keepalived { file, peers, interface, router, no_router } => {
+        Import::Keepalived { file, peers, interface, router, no_router, link } => {
             let paths: Vec<&PathBuf> = std::iter::once(file).chain(peers).collect();
             refuse_repeated(&paths)?;
             let texts = paths.iter().map(|path| input.read(path, true)).collect::<Result<Vec<_>>>()?;
-            let files =
-                paths.iter().zip(&texts).map(|(path, text)| ConfigFile { name: host_name(path), text });
+            let copies: Vec<Option<PathBuf>> =
+                paths.iter().map(|path| copied_directory(&std::path::absolute(path).ok()?)).collect();
+            let files = paths.iter().zip(&texts).zip(&copies).map(|((path, text), copy)| ConfigFile {
+                name: host_name(path),
+                text,
+                directory: copy.as_deref().and_then(Path::to_str),
+            });
+            let machine = Machine {
+                name: &super::init::hostname().unwrap_or_default(),
+                addresses: &addresses::list(None).collect::<Vec<_>>(),
+            };
             let router = (*router || *no_router).then_some(*router);
             keepalived_cluster(
                 &files.collect::<Vec<_>>(),
-                Options { interface: interface.as_deref(), router, find_file: Some(find_program) },
+                Options {
+                    interface: interface.as_deref(),
+                    router,
+                    link: *link,
+                    machine,
+                    find_file: Some(find_program),
+                },
             )
         }
     };
@@ -40,11 +56,13 @@ pub fn import(source: &Import) -> Result<()> {
         usage!("nothing was imported:{begin}{}", format_notes(&input, &faults).join("\n"))
     })?;
     print!("{}", imported.yaml);
-    input.doubtful_includes.iter().for_each(|note| eprintln!("review: {note}"));
-    for (label, notes) in
-        [("review", &imported.placeholders), ("differs", &imported.lost), ("unknown", &imported.unknown)]
-    {
-        format_notes(&input, notes).iter().for_each(|note| eprintln!("{label}: {note}"));
+    for (label, notes) in imported.notes() {
+        for note in format_notes(&input, notes) {
+            eprintln!("{label}: {note}");
+        }
+    }
+    for note in &input.doubtful_includes {
+        eprintln!("review: {note}");
     }
     match imported.lost.len() + imported.unknown.len() {
         0 => Ok(()),

@@ -41,7 +41,7 @@ impl Input {
         let opened = File::open(path).map_err(|e| usage!("cannot read {}: {e}", file.display()))?;
         let start = self.text.len();
         self.is_peer = !self.parts.is_empty();
-        self.copy = file.parent().filter(|_| file.ends_with("keepalived.conf")).map(Path::to_owned);
+        self.copy = copied_directory(file);
         self.add(file, opened, includes.then_some(""))?;
         Ok(self.text[start..].to_owned())
     }
@@ -149,6 +149,11 @@ impl Input {
         let Some((first, file, own)) = self.parts.get(part) else { return note.at("") };
         Note { line: Some(line - first + own), what: note.what.clone() }.at(&file.display().to_string())
     }
+}
+
+/// Returns the directory of a file, if it seems to be a copy of a node's `/etc/keepalived`.
+pub fn copied_directory(file: &Path) -> Option<PathBuf> {
+    file.parent().filter(|_| file.ends_with("keepalived.conf")).map(Path::to_owned)
 }
 
 /// Returns whether a pattern matches files only in the original directory, because just the main file was copied.

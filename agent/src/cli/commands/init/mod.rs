@@ -67,7 +67,8 @@ pub struct InitArgs {
     gossip_port: u16,
 }
 
-fn link_parser() -> impl TypedValueParser<Value = Link> {
+/// Parses the value of `--link`.
+pub fn link_parser() -> impl TypedValueParser<Value = Link> {
     PossibleValuesParser::new(Link::ALL.iter().map(|link| link.as_str())).try_map(|word| {
         Link::ALL.iter().copied().find(|link| link.as_str() == word).ok_or("unknown link mode")
     })
@@ -118,7 +119,7 @@ fn read_token() -> Result<String> {
 }
 
 /// Returns the hostname, unless it is the placeholder that many machines share.
-fn hostname() -> Option<String> {
+pub(super) fn hostname() -> Option<String> {
     let name = nix::unistd::gethostname().ok()?.into_string().ok()?;
     (name.split('.').next() != Some("localhost")).then_some(name)
 }

@@ -1,0 +1,89 @@
+//! Recognises scripts that look for the VIP among the host's addresses, or that have a provider move it.
+
+use std::net::IpAddr;
+
+use super::{base_name, is_message, simple_commands};
+
+/// Parts of the commands, endpoints and API calls that move an address, in lower case and without `-` and `_`.
+const PROVIDER_CALLS: [&str; 24] = [
+    "associateaddress",
+    "assignprivateip",
+    "replaceroute",
+    "attachnetworkinterface",
+    "associateeip",
+    "assignip",
+    "aws ec2",
+    "az network",
+    "gcloud compute",
+    "oci network",
+    "hcloud",
+    "doctl ",
+    "linodecli",
+    "openstack floating",
+    "openstack server",
+    "api.hetzner.",
+    "yourserver.de",
+    "api.digitalocean.",
+    "api.ovh.",
+    "api.vultr.",
+    "api.online.net",
+    "api.scaleway.",
+    "api.linode.",
+    "/floatingips",
+];
+
+pub(super) fn calls_provider(code: &str) -> bool {
+    let code = code.to_ascii_lowercase().replace(['-', '_'], "");
+    PROVIDER_CALLS.iter().any(|call| code.contains(call))
+}
+
+/// Whether the code lists the host's addresses in order to find a particular one. Many scripts list them only to extract
+/// the host's own address.
+pub(super) fn searches(code: &str) -> bool {
+    let names_address = words(code).any(is_address);
+    let mut listings = code.lines().filter(|line| simple_commands(line).any(|words| lists_addresses(&words)));
+    listings.any(|line| {
+        let extracts = ["awk", "cut ", "sed ", "grep -o"].iter().any(|tool| line.contains(tool));
+        names_address
+            || words(line).any(is_label)
+            || line.contains(" to ")
+            || line.contains("grep") && !extracts
+    })
+}
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_ascii_alphanumeric() && !".:".contains(c))
+}
+
+/// Whether a word could be a VIP, or part of the name of a variable that holds one.
+fn is_address(word: &str) -> bool {
+    ["vip", "vips", "virtual", "floating"].iter().any(|name| word.eq_ignore_ascii_case(name))
+        || word.parse::<IpAddr>().is_ok_and(|address| !address.is_loopback() && !address.is_unspecified())
+}
+
+/// Whether a word looks like `eth0:1`.
+fn is_label(word: &str) -> bool {
+    word.split_once(':').is_some_and(|(interface, alias)| {
+        interface.starts_with(char::is_alphabetic)
+            && interface.ends_with(char::is_numeric)
+            && alias.starts_with(char::is_alphanumeric)
+    })
+}
+
+fn lists_addresses(words: &[&str]) -> bool {
+    let arguments = |program| Some(&words[words.iter().position(|word| base_name(word) == program)? + 1..]);
+    if is_message(words) && !words.contains(&"$") {
+        return false;
+    }
+    if let Some(arguments) = arguments("ip") {
+        let mut rest = arguments.iter().filter(|word| !word.starts_with('-') && !word.starts_with("inet"));
+        return rest.next().is_some_and(|object| "address".starts_with(object))
+            && rest.next().is_none_or(|verb| {
+                !["add", "delete", "replace", "change", "flush"].iter().any(|it| it.starts_with(verb))
+            });
+    }
+    if let Some(arguments) = arguments("ifconfig") {
+        return !arguments.iter().any(|word| ["up", "down", "netmask"].contains(word));
+    }
+    arguments("hostname").is_some_and(|options| matches!(options, ["-I" | "--all-ip-addresses", ..]))
+}
