@@ -9,7 +9,7 @@ use std::path::Path;
 use nix::net::if_::if_nametoindex;
 use onemac_checks::{is_unaffected, look_up_user};
 use onemac_config::{CheckKind, Service};
-use onemac_import::scripts::{Analysis, CannotRun, File, INSTALL_DROP_IN, analyse};
+use onemac_import::scripts::{Analysis, CannotRun, File, INSTALL_DROP_IN, IS_ACTIVE, analyse, without_env};
 
 use super::unit::{Unit, search_path};
 use super::{Report, Site};
@@ -22,7 +22,7 @@ pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
     let mut hooks = Vec::new();
     for service in &site.config.services {
         let name = &service.name;
-        check_health_checks(report, service);
+        check_health_checks(report, service, site.agent.is_none());
         let hook = |hook: &'_ onemac_config::RoleHook| (hook.command.clone(), hook.user.clone());
         hooks
             .extend(service.role_hooks.iter().map(|it| (format!("a role hook of service {name}"), hook(it))));
@@ -43,8 +43,9 @@ pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
             report.bad(format!("{name} cannot run"), why, advice);
             continue;
         }
-        let program = command.iter().find(|word| *word != "/usr/bin/env").map_or("", String::as_str);
+        let program = without_env(&command).first().map_or("", String::as_str);
         report.good(format!("{program} exists, for {name}"), "hooks are not run by this command");
+        report_address_search(report, &format!("{name}, {program},"), &analysis, site.agent.is_none());
         if analysis.controls_keepalived {
             let why = "that has no effect on onemac, and a keepalived that is started again would compete for the VIPs";
             report.note(
@@ -79,7 +80,7 @@ pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
     }
 }
 
-fn check_health_checks(report: &mut Report, service: &Service) {
+fn check_health_checks(report: &mut Report, service: &Service, is_rehearsal: bool) {
     let own = service.check.iter().enumerate().map(|(index, check)| (check_name(service, index), check));
     let of_servers = service.backends.iter().flat_map(|backends| {
         backends.check.iter().chain(backends.servers.iter().filter_map(|server| server.check.as_ref()))
@@ -101,7 +102,29 @@ fn check_health_checks(report: &mut Report, service: &Service) {
                 "only the exit status of a check counts",
                 "copy the script, replace that command with `exit 1`, and enter the copy as the check's `command`",
             );
+        } else if analysis.tests_keepalived {
+            report.add(
+                is_rehearsal,
+                format!("{name} tests whether keepalived is running"),
+                "without keepalived, it would fail on every host",
+                "remove that test",
+            );
         }
+        if !check.active_only {
+            report_address_search(report, &name, &analysis, is_rehearsal);
+        }
+    }
+}
+
+/// Reports a script that takes a host with the VIP for the master.
+pub fn report_address_search(report: &mut Report, name: &str, analysis: &Analysis, is_bad: bool) {
+    if analysis.searches_addresses {
+        report.add(
+            is_bad,
+            format!("{name} searches the host's addresses"),
+            "under onemac every host has the VIP, so a script that looks for it acts as the master on all of them",
+            format!("run `{IS_ACTIVE}` instead; if the search is harmless, mention `onemac status` in a comment"),
+        );
     }
 }
 

@@ -52,10 +52,12 @@ fn read_config(process: &Path) -> Option<String> {
 
 /// Whether a config lists one of the VIPs, or may do so through an included file or a parameter.
 fn may_list(config: &str, vips: &[IpAddr]) -> bool {
+    // The address of a virtual server alone stays on the host when keepalived stops.
+    let has_vips = config.contains("virtual_ipaddress");
     config.split(|c: char| c.is_whitespace() || "/{}".contains(c)).any(|word| {
         word.starts_with("include")
             || word.starts_with('$')
-            || word.parse().is_ok_and(|ip| vips.contains(&ip))
+            || has_vips && word.parse().is_ok_and(|ip| vips.contains(&ip))
     })
 }
 
@@ -65,6 +67,7 @@ mod tests {
     fn keepalived_for_other_addresses_does_not_count() {
         let may_list = |config| super::may_list(config, &[[192, 0, 2, 8].into()]);
         assert!(may_list("virtual_ipaddress { 192.0.2.8/24 }") && may_list("include conf.d/*"));
+        assert!(!may_list("virtual_server 192.0.2.8 80 { }"));
         assert!(!may_list("virtual_ipaddress { 192.0.2.80 }"));
     }
 }

@@ -1,4 +1,9 @@
-//! Runs each health check once before the agent's first start, as the agent would run it.
+//! Rehearses the agent's first start: runs each health check once, as the agent would, and looks for what a cutover from
+//! keepalived would change.
+
+mod cron;
+mod master;
+mod network;
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -7,6 +12,7 @@ use std::time::{Duration, Instant};
 use onemac_checks::{Job, Launch, Target, check_once, command_environment};
 use onemac_config::CheckKind;
 use onemac_decisions::health::check_applies_to_host;
+use onemac_import::scripts::without_env;
 
 use super::commands::{self, check_name, drop_in_advice};
 use super::unit::{Unit, search_path};
@@ -15,11 +21,20 @@ use crate::util::addresses;
 
 /// The time that systemd gets to start and stop a transient unit.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(20);
+/// The exit status of timeout(1) after a timeout.
+const TIMED_OUT: i32 = 124;
 
 /// `is_migration` is true while keepalived serves the clients, so that the servers are expected to be running.
 pub async fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>, is_migration: bool) {
     let base = site.file.parent().unwrap_or(Path::new("."));
     let local: Vec<IpAddr> = addresses::list(None).collect();
+    let own_command_line =
+        std::fs::read_to_string("/proc/self/cmdline").unwrap_or_default().replace('\0', " ");
+    if is_migration {
+        master::check(report, site, &local);
+    }
+    network::check(report, site, &local, is_migration).await;
+    cron::check(report, Path::new("/"), is_migration);
     for service in site.config.services.iter().filter(|service| check_applies_to_host(service)) {
         for job in Job::for_service(site.config, service, base) {
             let name = check_name(service, job.index);
@@ -34,6 +49,11 @@ pub async fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>, is
                 CheckKind::Exec { .. } if !nix::unistd::geteuid().is_root() => {
                     skip(report, "only root can run it as the agent does", "run `onemac doctor` as root");
                 }
+                CheckKind::Exec { command, .. } if matches_process(command, &own_command_line) => skip(
+                    report,
+                    "its pattern matches this command, so it would pass without the server, as it may for the agent",
+                    "anchor the pattern with `^`, or use `pgrep -x`",
+                ),
                 _ if !is_master && (job.check.active_only || !is_command) => {
                     if is_migration {
                         skip(
@@ -99,23 +119,61 @@ async fn run_in_unit(
             .map(String::from)
             .into();
     words.extend(unit.restrictions.iter().map(|setting| format!("--property={setting}")));
-    let mut inner: Vec<String> = ["--", "/usr/bin/env", "-i"].map(String::from).into();
+    let mut inner: Vec<String> = ["/usr/bin/env", "-i"].map(String::from).into();
     inner.extend(command_environment(user, search_path()).map(|(name, value)| format!("{name}={value}")));
     inner.extend(target.addresses.first().map(|address| format!("SERVER_ADDRESS={address}")));
     inner.push(format!("SERVER_PORT={}", target.port));
-    inner.extend(["timeout".into(), "--kill-after=1".into(), target.timeout.as_secs_f64().to_string()]);
     inner.extend(Launch { user, is_check: true, is_unrestricted: unit.has_drop_in }.prefix()?);
+    inner.extend_from_slice(command);
+    words.extend(
+        ["--", "timeout", "--kill-after=1", &target.timeout.as_secs_f64().to_string()].map(String::from),
+    );
     // systemd would expand variables in the arguments.
-    words.extend(inner.iter().chain(command).map(|word| word.replace('$', "$$")));
+    words.extend(encoded(&inner).map(|word| word.replace('$', "$$")));
     let kind = CheckKind::Exec { command: words, user: Some("root".into()) };
     let start = Instant::now();
     let result =
         check_once(&kind, &Target { timeout: target.timeout + SYSTEMD_TIMEOUT, ..target.clone() }).await;
-    result.map_err(|failure| match failure.to_string() {
-        // This is the exit status of timeout(1).
-        text if start.elapsed() >= target.timeout && failure.exit_code() == Some(124) => {
+    result.map_err(|failure| {
+        if failure.exit_code() == Some(TIMED_OUT) && start.elapsed() >= target.timeout {
             format!("did not finish within {} ms", target.timeout.as_millis())
+        } else {
+            failure.to_string()
         }
-        text => text,
     })
+}
+
+/// Returns a command that turns into the given one, but has its words only as octal escapes. systemd-run and timeout keep
+/// running with their arguments, where `pgrep -f` or `ps | grep` would otherwise find the very text that they look for.
+fn encoded(command: &[String]) -> [String; 4] {
+    let quoted: Vec<String> =
+        command.iter().map(|word| format!("'{}'", word.replace('\'', r"'\''"))).collect();
+    let escapes: Vec<String> = quoted.join(" ").bytes().map(|byte| format!(r"\{byte:03o}")).collect();
+    ["/bin/sh".into(), "-c".into(), r#"eval "exec $(printf "$0")""#.into(), escapes.concat()]
+}
+
+/// Whether a command is `pgrep -f` with a pattern that occurs in this command line, for example in a config file's name.
+fn matches_process(command: &[String], command_line: &str) -> bool {
+    matches!(without_env(command), [program, option, pattern] if program.ends_with("pgrep") && option == "-f" && command_line.contains(pattern))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoded_command_runs_unchanged_but_is_not_visible_in_its_wrappers() {
+        let wrapped = encoded(&["printf", "<%s>", "nginx: master", "it's $HOME\\\n", ""].map(String::from));
+        assert!(!wrapped.concat().contains("nginx"));
+        let output = std::process::Command::new(&wrapped[0]).args(&wrapped[1..]).output().unwrap();
+        assert_eq!(output.stdout, b"<nginx: master><it's $HOME\\\n><>");
+    }
+
+    #[test]
+    fn pattern_may_match_the_name_of_the_config_file() {
+        let matches = |option: &str| {
+            matches_process(&["pgrep", option, "web"].map(String::from), "onemac doctor web.yaml")
+        };
+        assert!(matches("-f") && !matches("-x"));
+    }
 }

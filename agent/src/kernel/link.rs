@@ -418,7 +418,7 @@ impl Links {
     }
 
     /// Whether the interface is a bridge, or a VLAN on one.
-    pub(super) async fn is_bridged(&self, index: u32) -> Result<bool> {
+    pub async fn is_bridged(&self, index: u32) -> Result<bool> {
         let device = match self.by_index(index).await? {
             Some(Interface { kind: Some(InfoKind::Vlan), lower: Some(lower), .. }) => {
                 self.by_index(lower).await?

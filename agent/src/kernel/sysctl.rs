@@ -375,7 +375,7 @@ pub(super) fn is_addr_gen_mode(path: &str) -> bool {
 
 /// Fails if bridges pass frames of a VIP's IP version to conntrack before the rules have looked up their slice. The rules
 /// recognise such frames by the cluster MAC, which relay mode does not use.
-pub(super) fn require_no_bridge_netfilter(interface: &str, vips: &[std::net::IpAddr]) -> Result<()> {
+pub fn require_no_bridge_netfilter(interface: &str, vips: &[std::net::IpAddr]) -> Result<()> {
     for vip in vips {
         let setting = format!("net/bridge/bridge-nf-call-{}tables", if vip.is_ipv4() { "ip" } else { "ip6" });
         if read(&setting).is_ok_and(|value| value != 0) {

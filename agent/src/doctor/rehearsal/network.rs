@@ -1,0 +1,109 @@
+//! Verifies that the link mode suits this machine, in the respects that an imported keepalived.conf does not show.
+
+use std::fs;
+use std::net::IpAddr;
+
+use nix::net::if_::if_nametoindex;
+use onemac_config::{ClusterConfig, Link, Mode};
+use onemac_import::subnet::common_bits;
+
+use crate::doctor::platform::{self, Network, Platform};
+use crate::doctor::{Report, Site};
+use crate::kernel::link::Links;
+use crate::kernel::sysctl;
+
+/// `local` has this host's addresses. What is only likely to fail counts as a problem if `is_migration` is set, because the
+/// cutover would then end a working service.
+pub async fn check(report: &mut Report, site: &Site<'_>, local: &[IpAddr], is_migration: bool) {
+    let (config, interface) = (site.config, &site.host.interface);
+    if let Some(platform) = platform::detect(interface) {
+        let names_link =
+            fs::read_to_string(site.file).is_ok_and(|text| text.lines().any(|it| it.starts_with("link:")));
+        check_platform(report, config, platform, is_migration, names_link);
+    }
+    if config.link != Link::Relay {
+        return;
+    }
+    if let Err(error) = sysctl::require_no_bridge_netfilter(interface, &config.vips)
+        && let (Ok(links), Ok(index)) = (Links::open(), if_nametoindex(interface.as_str()))
+        && links.is_bridged(index).await.unwrap_or(false)
+    {
+        report.bad(
+            format!("the agent would not serve on the bridge {interface}"),
+            error.to_string(),
+            "set `link: unicast` on every host, if the network floods",
+        );
+    }
+    for (vip, length) in config.vip_prefixes.iter().filter(|(vip, _)| vip.is_ipv4()) {
+        if !local.iter().any(|own| !config.vips.contains(own) && common_bits(*vip, *own) >= *length) {
+            report.add(
+                is_migration,
+                format!("this host has no address of its own in the subnet of {vip}/{length}"),
+                "with `link: relay`, it cannot resolve the clients and routers in that subnet",
+                "give every host an address there, or set `link: unicast` if the network floods",
+            );
+        }
+    }
+}
+
+/// `names_link` is true if the operator has chosen the mode, and so may have set the platform up for it.
+fn check_platform(
+    report: &mut Report,
+    config: &ClusterConfig,
+    platform: &Platform,
+    is_migration: bool,
+    names_link: bool,
+) {
+    let Platform { name, network } = platform;
+    let leaders = || config.services.iter().filter(|it| it.follows.is_none() && it.mode != Mode::Off);
+    let has_one_active_host = leaders().count() == 1 && leaders().all(|it| it.mode == Mode::Single);
+    let has_hook = config.services.iter().any(|it| !it.role_hooks.is_empty());
+    let is_relay = config.link == Link::Relay;
+    if *network == Network::Routed && !(is_relay && has_one_active_host && has_hook) {
+        report.add(
+            is_migration && !(is_relay && has_one_active_host),
+            format!("this machine runs on {name}, which routes each address to one machine"),
+            "that needs `link: relay`, one active host for all services, and a role hook that moves the address",
+            "follow docs/how-to/routed-clouds.md",
+        );
+    } else if !is_relay {
+        report.add(
+            is_migration && !names_link,
+            format!("this machine runs on {name}, which by default does not flood the VIP's traffic to every host"),
+            format!("with `link: {}`, clients would then get no reply", config.link),
+            "set `link: relay`; or set up flooding as docs/getting-started/switches.md describes, and write that mode in `link`",
+        );
+    } else if *network == Network::Filtered && !has_one_active_host {
+        report.note(
+            format!("this machine runs on {name}, which by default drops relayed packets"),
+            "packets are relayed unless all services are active on the same host",
+            "allow any source address on the hosts' ports (see docs/how-to/relay-mode.md)",
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flooding_on_a_platform_that_does_not_flood_fails_the_rehearsal() {
+        let single = "link: relay\nservices: [{ name: default, mode: single }]";
+        for (network, more, is_bad) in [
+            (Network::Switched, "", Some(true)),
+            (Network::Switched, "link: unicast", Some(false)),
+            (Network::Switched, "link: relay", None),
+            (Network::Filtered, "link: relay", Some(false)),
+            (Network::Filtered, single, None),
+            (Network::Routed, "link: relay", Some(true)),
+            (Network::Routed, single, Some(false)),
+        ] {
+            let text = format!(
+                "cluster: a\nsecret_file: key\nvips: [192.0.2.80]\nhosts: [{{ name: a, gossip: 192.0.2.11:7953, interface: eth0 }}]\n{more}"
+            );
+            let (config, mut report) = (onemac_config::parse("a", &text).unwrap(), Report::default());
+            check_platform(&mut report, &config, &Platform { name: "X", network }, true, !more.is_empty());
+            assert_eq!(report.findings.first().map(|it| it.bad), is_bad, "{more}");
+        }
+    }
+}
