@@ -1,66 +1,58 @@
 //! Runs each setup under keepalived and, after import, under onemac, and checks which host serves at every stage.
 //!
-//! `SETUPS=all` runs all setups, and `SETUPS=NAME,NAME` runs the named ones.
+//! Each setup has two tests. `keepalived` verifies the expectations themselves, and `onemac` the import.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Duration;
-use std::{env, fs, io, thread};
+use std::{fs, io, thread};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use onemac_test_env::{Host, Lab, Plan, Process, Server, addr, binary};
-use parking_lot::Mutex;
 
 use super::probe::{PORT, Probe};
 use super::setups::{self, Clients, Fault, Setup};
 use super::{PATIENCE, config_path, read_template, start_keepalived, write_config};
 
-/// Number of setups that run concurrently. They spend most of their time waiting.
-const PARALLEL: usize = 5;
 /// The port that the setups' scripts probe.
 const HEALTH_PORT: u16 = 9001;
 const ECHO_PORT: u16 = 9002;
 
-#[test]
-#[ignore = "needs root"]
-fn imported_setups_behave_like_keepalived() -> Result<()> {
-    let names = env::var("SETUPS").unwrap_or_else(|_| setups::REGULAR.to_owned());
-    let find = |name| {
-        setups::all().into_iter().find(|it| it.name == name).with_context(|| format!("no setup `{name}`"))
+macro_rules! tests {
+    ($($name:ident)*) => {
+        const TESTED: &[&str] = &[$(stringify!($name)),*];
+        $(mod $name {
+            #[test]
+            #[ignore = "needs root"]
+            fn keepalived() -> anyhow::Result<()> {
+                super::run(stringify!($name), super::Program::Keepalived)
+            }
+
+            #[test]
+            #[ignore = "needs root"]
+            fn onemac() -> anyhow::Result<()> {
+                super::run(stringify!($name), super::Program::Onemac)
+            }
+        })*
     };
-    let chosen =
-        if names == "all" { setups::all() } else { names.split(',').map(find).collect::<Result<_>>()? };
-    let (queue, failures) = (Mutex::new(chosen.iter()), Mutex::new(Vec::new()));
-    let next = || queue.lock().next();
-    thread::scope(|scope| {
-        for _ in 0..PARALLEL {
-            scope.spawn(|| {
-                while let Some(setup) = next() {
-                    match compare(setup) {
-                        Ok(()) => eprintln!(
-                            "{}: keepalived `{}`, onemac `{}`",
-                            setup.name, setup.keepalived, setup.onemac
-                        ),
-                        Err(error) => failures.lock().push(format!("{}: {error:#}", setup.name)),
-                    }
-                }
-            });
-        }
-    });
-    let failures = failures.into_inner();
-    ensure!(failures.is_empty(), "{}", failures.join("\n"));
-    let same = chosen.iter().filter(|setup| setup.note.is_none()).count();
-    eprintln!("{same} of {} setups import with exit code 0 and behave the same", chosen.len());
-    Ok(())
 }
 
-fn compare(setup: &Setup) -> Result<()> {
-    thread::scope(|scope| {
-        let reference = scope.spawn(|| run(setup, Program::Keepalived).context("under keepalived"));
-        let imported = run(setup, Program::Onemac).context("under onemac");
-        reference.join().map_err(|_| anyhow!("the keepalived run panicked"))?.and(imported)
-    })
+tests! {
+    added_weights crossed database dual_stack equal_priorities gateway gateway_script group_weight
+    interface_and_script master_backup master_with_low_priority missing_script negative_weight nopreempt
+    nopreempt_on_master notify notify_general notify_on_master_only notify_repeated notify_sync_group
+    one_failure own_real_server positive_weight preempt_delay reversed_script script script_below
+    script_on_master_only second_preferred second_subnet shared_file shared_file_parameters stops_keepalived
+    sync_group three_nodes track_interface two_scripts unicast virtual_mac virtual_routes
+    weight_in_sync_group weight_on_one_member weight_too_small weight_with_nopreempt weighted_interface
+}
+
+#[test]
+fn every_setup_has_its_tests() {
+    let mut names: Vec<String> = setups::all().iter().map(|setup| setup.name.replace('-', "_")).collect();
+    names.sort();
+    assert_eq!(names, TESTED);
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -69,7 +61,9 @@ enum Program {
     Onemac,
 }
 
-fn run(setup: &Setup, program: Program) -> Result<()> {
+fn run(test: &str, program: Program) -> Result<()> {
+    let setup =
+        &setups::all().into_iter().find(|it| it.name == test.replace('_', "-")).context("no such setup")?;
     let lab = Lab::build(&Plan { gossip_network: true, ..Plan::hosts(setup.hosts) })?;
     let template = read_template(setup.name)?;
     lab.hosts().iter().enumerate().try_for_each(|(index, host)| write_config(host, index, &template))?;

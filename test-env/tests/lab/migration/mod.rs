@@ -4,6 +4,7 @@
 mod compare;
 mod cutover;
 mod probe;
+mod rehearsal;
 mod setups;
 
 use std::fs;

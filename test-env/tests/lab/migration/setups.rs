@@ -52,9 +52,6 @@ pub enum Fault {
     Uplink,
 }
 
-/// The setups that run in the regular test suite. They cover the most likely importer mistakes.
-pub const REGULAR: &str = "gateway,own-real-server,shared-file,second-subnet,weight-too-small,notify,one-failure,group-weight,virtual-routes";
-
 const TWO_VIPS: Clients = Routed(&["192.0.2.53", "192.0.2.54"]);
 const FAILS_BACK: &str = "h1 h2 h1";
 const STAYS: &str = "h1 h2 h2";
@@ -98,6 +95,8 @@ pub fn all() -> Vec<Setup> {
         Setup { fails_once: true, ..same("one-failure", FAILS_BACK) },
         same("group-weight", WEIGHTED).fault(Service),
         Setup { notified: "MB ?M MB", ..same("notify-repeated", FAILS_BACK) },
+        same("script-below", FAILS_BACK),
+        same("weight-in-sync-group", NEVER_MOVES).fault(Service),
         advised("missing-script", FAILS_BACK, "does not exist", |config, _| {
             without_line(&config, "check: {")
         }),
@@ -124,7 +123,6 @@ pub fn all() -> Vec<Setup> {
         differs("weight-too-small", NEVER_MOVES, WEIGHTED, "only lowers the priority to 130").fault(Service),
         differs("weight-with-nopreempt", "h1 h1 h1 h1 h1 h2 h2", "h1 h2 h2 h2 h2 h1 h1", "with `nopreempt`")
             .fault(Service),
-        differs("weight-in-sync-group", NEVER_MOVES, WEIGHTED, "not allowed in a sync group").fault(Service),
         differs("script-on-master-only", "h1 h2 h2 h2 h1 h2 h1", FAULT_STATE, "track different scripts")
             .fault(Service),
         differs("notify-on-master-only", FAILS_BACK, FAILS_BACK, "different notify scripts"),
@@ -168,7 +166,7 @@ fn without_line(config: &str, text: &str) -> String {
 }
 
 fn exit_instead_of_kill(config: String, _: &str) -> String {
-    let Some((head, rest)) = config.split_once("kill $(") else { return config };
+    let Some((head, rest)) = config.rsplit_once("kill $(") else { return config };
     format!("{head}exit 1{}", rest.split_once(')').map_or("", |(_, tail)| tail))
 }
 
