@@ -28,4 +28,5 @@ pub mod service;
 pub mod slice_states;
 pub mod slices;
 pub mod time;
+pub mod unhealthy;
 pub mod view;

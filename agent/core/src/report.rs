@@ -16,6 +16,7 @@ use crate::generation::Generation;
 use crate::grade::Grade;
 use crate::probe_results::ProbeResults;
 use crate::slices::SliceSet;
+use crate::unhealthy::Unhealthy;
 use crate::view::{ConfigId, ViewId};
 
 /// Phase of a host.
@@ -118,7 +119,7 @@ pub struct Report {
     pub drained: BTreeSet<String>,
     /// The services whose health check is failing, each with a reason of at most [`MAX_REASON_LEN`] bytes.
     #[serde(rename = "ill")]
-    pub health_failures: BTreeMap<String, String>,
+    pub health_failures: BTreeMap<String, Unhealthy>,
     /// The `mode: single` services without `preempt` that the host holds.
     pub holds: BTreeSet<String>,
     /// Whether client traffic reaches other hosts but not this one, in which case it releases its slices.

@@ -13,6 +13,7 @@ use onemac_core::grade::ProbeState;
 use onemac_core::node::{Action, Event, Input, LARGE_CLUSTER, Node, Sources};
 use onemac_core::report::{Details, EncodedFault, HostState, PROTOCOL_VERSION, Report, ServingRole};
 use onemac_core::time::Time;
+use onemac_core::unhealthy::Unhealthy;
 
 pub use self::requests::Requester;
 use self::requests::Requests;
@@ -146,9 +147,9 @@ impl Agent {
     /// operator's overrides.
     pub fn restore(&mut self, now: Time, lease_until: Option<Time>, decided: OperatorOverrides) {
         self.publish_generation(now);
-        let ill = (self.state() != HostState::Joining).then(|| self.as_member().unhealthy);
-        self.sync_health(now, ill.as_ref(), ill.as_ref());
-        match ill {
+        let unhealthy = (self.state() != HostState::Joining).then(|| self.as_member().unhealthy);
+        self.sync_health(now, unhealthy.as_ref(), unhealthy.as_ref());
+        match unhealthy {
             Some(_) => self.lease_until = lease_until,
             None => decided.into_inputs(&self.configs).into_iter().for_each(|input| self.handle(now, input)),
         }
@@ -183,11 +184,13 @@ impl Agent {
                 self.healths.tick(now).into_iter().for_each(|input| self.handle(now, input));
             }
             // One of a service's checks may succeed while another one fails.
-            Input::Health { service, health_failure: ill @ None } => {
-                *ill = self.healths.unhealthy_reason(service)
+            Input::Health { service, health_failure: unhealthy @ None } => {
+                *unhealthy = self.healths.unhealthy_reason(service)
             }
             Input::Health { service, health_failure: Some(why) } => {
-                *why = self.healths.link_failure(service).unwrap_or_else(|| take(why));
+                if let Some(link) = self.healths.link_failure(service) {
+                    *why = Unhealthy::Failed(link);
+                }
             }
             Input::Mac(mac) => self.frames.set_mac(*mac),
             _ => {}
@@ -206,8 +209,8 @@ impl Agent {
     }
 
     /// Records why this host cannot forward a service to its real servers, or `None` if it can.
-    pub fn set_forwarding_failure(&mut self, now: Time, service: String, ill: Option<String>) {
-        if let Some(input) = self.healths.set_forwarding_error(service, ill) {
+    pub fn set_forwarding_failure(&mut self, now: Time, service: String, unhealthy: Option<String>) {
+        if let Some(input) = self.healths.set_forwarding_error(service, unhealthy.map(Unhealthy::from)) {
             self.handle(now, input);
         }
     }

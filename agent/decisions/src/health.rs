@@ -19,24 +19,11 @@ use onemac_config::{Check, CheckKind, ClusterConfig, Service};
 use onemac_core::health::Change;
 use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
+use onemac_core::unhealthy::Unhealthy;
 
 use self::check::{CheckState, Update};
 use self::links::TrackedLinks;
 use self::preempt_delay::PreemptDelays;
-use crate::unhealthy::Unhealthy;
-
-/// Reason reported for a service or real server that is unhealthy because its check has not produced a result yet.
-pub const NOT_YET_CHECKED: &str = "its check has no result yet";
-
-/// Reason reported for a service that responds again but is held down because it has failed too often recently.
-pub const HELD_DOWN: &str = "it answers again, but fails often: held out for a while";
-
-/// Reason reported for a healthy service that is temporarily treated as unhealthy because its preferred host has only
-/// just come back.
-pub const AWAITING_PREEMPT_DELAY: &str = "it is well, and waits for `preempt_delay`";
-
-/// Prefix of the reason reported for a service whose role check fails. The check's error follows it.
-pub const ROLE_STANDBY: &str = "standby: ";
 
 /// Returns whether the service's own health check applies to this host. If the service has real servers, this is only
 /// the case for an `exec` check that is configured in addition to their check. It then determines the director's
@@ -52,7 +39,7 @@ pub struct HealthTracker {
     /// The checks of each service that has any, in the order of the config.
     checked: BTreeMap<String, Vec<CheckState>>,
     /// Services with real servers, each mapped to the reason why this host cannot forward it, if any.
-    forwarded: BTreeMap<String, Option<String>>,
+    forwarded: BTreeMap<String, Option<Unhealthy>>,
     /// Services that are subject to a delay before this host takes them back.
     returning: PreemptDelays,
     links: TrackedLinks,
@@ -70,8 +57,8 @@ impl HealthTracker {
         for name in config.services.iter().filter(|s| s.backends.is_some()).map(|s| &s.name) {
             let why = before.remove(name).unwrap_or_else(|| {
                 let is_untried = unhealthy.is_none_or(|unhealthy| unhealthy.contains(name));
-                inputs.extend(is_untried.then(|| unhealthy_input(name, NOT_YET_CHECKED)));
-                is_untried.then(|| NOT_YET_CHECKED.into())
+                inputs.extend(is_untried.then(|| unhealthy_input(name, Unhealthy::Pending)));
+                is_untried.then_some(Unhealthy::Pending)
             });
             self.forwarded.insert(name.clone(), why);
         }
@@ -81,7 +68,11 @@ impl HealthTracker {
 
     /// Records whether this host can forward a service and, if not, why. Returns an input for the core if that has
     /// changed.
-    pub(crate) fn set_forwarding_error(&mut self, service: String, error: Option<String>) -> Option<Input> {
+    pub(crate) fn set_forwarding_error(
+        &mut self,
+        service: String,
+        error: Option<Unhealthy>,
+    ) -> Option<Input> {
         // The result may refer to a previous configuration.
         let before = std::mem::replace(self.forwarded.get_mut(&service)?, error.clone());
         (before != error).then_some(Input::Health { service, health_failure: error })
@@ -129,7 +120,7 @@ impl HealthTracker {
         inputs.extend(before.into_keys().map(healthy_input));
         // A service whose check has no result yet is already considered unhealthy.
         let waiting = begin.iter().filter(|service| could_serve(&self.checked, service));
-        inputs.extend(waiting.map(|service| unhealthy_input(service, AWAITING_PREEMPT_DELAY)));
+        inputs.extend(waiting.map(|service| unhealthy_input(service, Unhealthy::PreemptDelay)));
         inputs.extend(
             ended.into_iter().filter(|service| could_serve(&self.checked, service)).map(healthy_input),
         );
@@ -232,7 +223,7 @@ impl HealthTracker {
         changed
             .map(|service| {
                 if is_away {
-                    unhealthy_input(&service, AWAITING_PREEMPT_DELAY)
+                    unhealthy_input(&service, Unhealthy::PreemptDelay)
                 } else {
                     healthy_input(service)
                 }
@@ -249,13 +240,13 @@ impl HealthTracker {
     }
 
     /// Returns the reason why a service is considered unhealthy on this host.
-    pub fn unhealthy_reason(&self, service: &str) -> Option<String> {
+    pub fn unhealthy_reason(&self, service: &str) -> Option<Unhealthy> {
         if let Some(why) = self.link_failure(service) {
-            return Some(why);
+            return Some(Unhealthy::Failed(why));
         }
         match self.checked.get(service).and_then(|checks| failure(checks)) {
-            Some(reason) => Some(reason.into()),
-            None if self.returning.delayed_until(service).is_some() => Some(AWAITING_PREEMPT_DELAY.into()),
+            Some(reason) => Some(reason),
+            None if self.returning.delayed_until(service).is_some() => Some(Unhealthy::PreemptDelay),
             None => self.forwarded.get(service)?.clone(),
         }
     }
@@ -297,11 +288,11 @@ fn reconfigure(
 }
 
 /// Returns why these checks keep their service unhealthy. A fault takes precedence over the reasons of a healthy cluster.
-fn failure(checks: &[CheckState]) -> Option<&str> {
-    checks.iter().filter_map(CheckState::failure).min_by_key(|reason| !Unhealthy::decode(reason).is_fault())
+fn failure(checks: &[CheckState]) -> Option<Unhealthy> {
+    checks.iter().filter_map(CheckState::failure).min_by_key(|reason| !reason.is_fault())
 }
 
-fn unhealthy_input(service: &str, why: &str) -> Input {
+fn unhealthy_input(service: &str, why: impl Into<Unhealthy>) -> Input {
     Input::Health { service: service.into(), health_failure: Some(why.into()) }
 }
 
@@ -326,7 +317,7 @@ fn input_for_update(
     }
     match failure(checks) {
         Some(reason) => unhealthy_input(service, reason),
-        None if returning.record_healthy(service, now) => unhealthy_input(service, AWAITING_PREEMPT_DELAY),
+        None if returning.record_healthy(service, now) => unhealthy_input(service, Unhealthy::PreemptDelay),
         None => healthy_input(service.into()),
     }
 }
@@ -354,18 +345,19 @@ mod tests {
             inputs
                 .map(|input| match input {
                     Input::Health { health_failure, .. } => {
-                        health_failure.unwrap_or_else(|| "healthy".into())
+                        health_failure.map_or_else(|| "healthy".into(), Unhealthy::encode)
                     }
                     other => panic!("{other:?}"),
                 })
                 .collect()
         };
+        let held_down = &*Unhealthy::Flapping.encode();
         assert_eq!(record("+--"), ["healthy", "refused"]);
         // The first hold-down lasts four seconds, and the second one eight.
-        assert_eq!(record("++-+"), [HELD_DOWN]);
+        assert_eq!(record("++-+"), [held_down]);
         assert_eq!(record("+"), ["healthy"]);
         assert_eq!(record("--"), ["refused"]);
-        assert_eq!(record("++--++"), [HELD_DOWN, "refused", HELD_DOWN]);
+        assert_eq!(record("++--++"), [held_down, "refused", held_down]);
         assert_eq!(record("++"), ["healthy"]);
         assert_eq!(record("-+-+++"), [""; 0]);
     }

@@ -24,4 +24,3 @@ pub mod refusal;
 pub mod relay;
 pub mod resolution;
 pub mod roles;
-pub mod unhealthy;

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use onemac_config::{AllFailed, ClusterConfig, Mode, Role, RoleHook, Service};
 use onemac_core::node::Node;
 use onemac_core::report::{Claims, HostState, ReceivedReport, Stamp};
+use onemac_core::unhealthy::Unhealthy;
 
 use crate::agent::Agent;
-use crate::unhealthy::Unhealthy;
 
 /// This host has taken on a role, a reload has added hooks for its current role, or a split brain has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl Roles {
                 return Role::Stopped;
             }
             let reason = agent.healths.unhealthy_reason(&service.name);
-            let is_faulty = match reason.as_deref().map(Unhealthy::decode) {
+            let is_faulty = match reason.as_ref() {
                 // A restarted agent knows that the service was unhealthy, but not yet why.
                 Some(Unhealthy::Pending) => before == Some(Role::Fault),
                 reason => reason.is_some_and(Unhealthy::is_fault),

@@ -213,7 +213,7 @@ fn ensure_addable(backends: &Backends, address: ServerAddress, port: Option<u16>
 
 #[cfg(test)]
 mod tests {
-    use onemac_decisions::health::NOT_YET_CHECKED;
+    use onemac_core::unhealthy::Unhealthy;
 
     use super::super::changes::tests::{service, weights};
     use super::*;
@@ -266,7 +266,8 @@ mod tests {
         let why = drain("10.0.0.1:8080", Some("no answer")).unwrap_err().to_string();
         assert!(why.contains("10.0.0.1:8080") && why.contains("failing on 10.0.0.2"), "{why}");
         assert!(
-            drain("10.0.0.1:8080", Some(NOT_YET_CHECKED)).is_ok() && drain("10.0.0.1:8080", None).is_ok()
+            drain("10.0.0.1:8080", Some(&Unhealthy::Pending.encode())).is_ok()
+                && drain("10.0.0.1:8080", None).is_ok()
         );
         assert!(drain("10.0.0.2", Some("no answer")).is_ok(), "it has no clients");
     }

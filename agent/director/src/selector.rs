@@ -8,7 +8,7 @@ use std::time::Duration;
 use onemac_config::{AllFailed, Check, Engine, Method, ServerAddress, Service};
 use onemac_core::health::{Change, Health, Rules, State};
 use onemac_core::time::Time;
-use onemac_decisions::unhealthy::Unhealthy;
+use onemac_core::unhealthy::Unhealthy;
 
 use super::changes::{self, Changes};
 use super::client_probe;
@@ -260,7 +260,7 @@ impl Selector {
                 let key = server.key(&service);
                 let Some(known) = self.known.get_mut(&key) else { continue };
                 let reason = known.failure_reason(server, backends, (&self.hosts, heard), now);
-                let is_fault = reason.is_some_and(Unhealthy::is_fault);
+                let is_fault = reason.as_ref().is_some_and(Unhealthy::is_fault);
                 let why = reason.map(Unhealthy::encode);
                 server.healthy = why.is_none();
                 server.slow_start_progress =

@@ -5,7 +5,7 @@ use std::time::Duration;
 use onemac_config::{Backends, Method, ServerAddress};
 use onemac_core::health::Health;
 use onemac_core::time::Time;
-use onemac_decisions::unhealthy::Unhealthy;
+use onemac_core::unhealthy::Unhealthy;
 
 use super::client_probe;
 use super::hosts::Hosts;
@@ -60,23 +60,25 @@ impl ServerHealth {
         backends: &Backends,
         (hosts, heard): (&Hosts, Machines<'_>),
         now: Time,
-    ) -> Option<Unhealthy<'_>> {
+    ) -> Option<Unhealthy> {
         if let ServerAddress::Ip(address) = server.address
             && backends.method == Method::Direct
             && !hosts.is_local(address)
             && !heard.responding.contains(&address)
         {
-            return Some(Unhealthy::Failed("the server does not respond to ARP or NDP on this segment"));
+            return Some(Unhealthy::Failed(
+                "the server does not respond to ARP or NDP on this segment".into(),
+            ));
         }
         if let Some(health) = self.health.as_ref().filter(|health| !health.is_healthy()) {
             return Some(match &self.why {
                 _ if health.is_held_down(now) => Unhealthy::Flapping,
-                Some(error) => Unhealthy::Failed(error),
+                Some(error) => Unhealthy::Failed(error.clone()),
                 None => Unhealthy::Pending,
             });
         }
         let unanswered = self.client_probe.as_ref().filter(|health| !health.is_healthy());
-        unanswered.map(|_| Unhealthy::Failed(client_probe::failure_reason(backends.method)))
+        unanswered.map(|_| Unhealthy::Failed(client_probe::failure_reason(backends.method).into()))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The state of real servers as it is reported to operators. The serialised types are part of `onemac status --json`,
 //! so keys may be added but never renamed.
 
-use onemac_decisions::unhealthy::Unhealthy;
+use onemac_core::unhealthy::Unhealthy;
 use serde::{Deserialize, Serialize};
 
 use crate::pool::{self, Server};

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 pub use onemac_decisions::commands::AdminCommand;
 #[cfg(test)]
-pub use onemac_decisions::health::NOT_YET_CHECKED;
 pub use onemac_decisions::message::VERSION;
 pub use onemac_director::command::BackendCommand;
 

@@ -10,7 +10,6 @@ use onemac_core::node::{Event, HoldReason};
 use onemac_core::time::Time;
 
 use super::shares::Shares;
-use crate::observe::conditions::Unhealthy;
 use crate::observe::conditions::event::{admin_change, describe, hold_text};
 use crate::observe::events::{Events, Kind, Level, NewEvent};
 
@@ -160,10 +159,10 @@ impl EventLog {
                 let key = (host(event).cloned(), service(event).cloned().unwrap_or_default());
                 return match health_failure {
                     None => self.unhealthy.remove(&key).then_some(Kind::ServiceHealthy),
-                    Some(why) if Unhealthy::decode(why).is_standby() => {
+                    Some(why) if why.is_standby() => {
                         self.unhealthy.remove(&key).then_some(Kind::ServiceHealthy)
                     }
-                    Some(why) if !Unhealthy::decode(why).is_fault() => None,
+                    Some(why) if !why.is_fault() => None,
                     Some(_) => self.unhealthy.insert(key).then_some(Kind::ServiceUnhealthy),
                 };
             }
@@ -227,7 +226,7 @@ fn service(event: &Event) -> Option<&String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::messages::NOT_YET_CHECKED;
+    use crate::observe::conditions::Unhealthy;
 
     fn reported(log: &EventLog) -> Vec<(Kind, String, String)> {
         log.events.after(0).into_iter().map(|event| (event.kind, event.host, event.text)).collect()
@@ -243,7 +242,8 @@ mod tests {
         };
         let (here, there) = (|why| health(None, why), |why| health(Some("b"), why));
         // Every agent emits these events at startup, both locally and on other hosts.
-        for event in [here(Some(NOT_YET_CHECKED)), here(None), there(Some(NOT_YET_CHECKED)), there(None)] {
+        let pending = &*Unhealthy::Pending.encode();
+        for event in [here(Some(pending)), here(None), there(Some(pending)), there(None)] {
             log.record(Time(0), &event);
         }
         assert_eq!(reported(&log), []);

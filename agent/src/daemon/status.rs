@@ -209,8 +209,8 @@ impl Snapshot<'_> {
             drained: s.drained,
             persistent_drain: self.agent.persistent_drain().covers(&s.name),
             role: self.housekeeping.roles.get(&s.name).map(|role| role.to_string()),
-            healthy: why.as_deref().map(Unhealthy::decode).is_none_or(Unhealthy::is_standby),
-            why,
+            healthy: why.as_ref().is_none_or(Unhealthy::is_standby),
+            why: why.map(Unhealthy::encode),
             held_down_s: self
                 .agent
                 .healths

@@ -4,6 +4,7 @@
 //! the fields of a report from the order in which releases added them, and [`recording`] converts the inputs in old recordings.
 
 pub mod layout;
+mod reasons;
 pub mod recording;
 
 /// The protocol version of release 0.1.0, whose reports have no [`Details`](crate::report::Details).

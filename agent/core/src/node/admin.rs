@@ -11,6 +11,7 @@ use super::{Action, Cause, ConnectionTracking, Event, Node, Phase};
 use crate::report::{MAX_REASON_LEN, OTHER_FAILURES, Report};
 use crate::slice_states;
 use crate::time::Time;
+use crate::unhealthy::Unhealthy;
 use crate::view::{Cluster, ConfigId};
 
 /// The parts of a staged config that the core needs.
@@ -55,8 +56,8 @@ impl Node {
     }
 
     /// Records a health check result. `why` is the failure reason, or `None` if the service is healthy.
-    pub(super) fn set_health(&mut self, service: String, why: Option<String>) {
-        let reason = why.as_deref().map(shorten_reason);
+    pub(super) fn set_health(&mut self, service: String, why: Option<Unhealthy>) {
+        let reason = why.clone().map(|why| Unhealthy::decode(&shorten_reason(&why.encode())));
         if self.cluster.service(&service).is_none() || self.health_failures.get(&service) == reason.as_ref() {
             return;
         }

@@ -18,6 +18,7 @@ use super::{Action, Broken, ConnectionTracking, Event, Node, Partition, Phase, P
 use crate::report::{Claims, HostState, Report, Stamp};
 use crate::slice_states::SliceStates;
 use crate::time::{Time, Timing};
+use crate::unhealthy::Unhealthy;
 use crate::view::{Cluster, ConfigId, Member, View};
 
 /// Number of report sequence numbers reserved at a time, enough for 15 minutes of heartbeats. The checkpoint stores the
@@ -25,7 +26,7 @@ use crate::view::{Cluster, ConfigId, Member, View};
 const RESERVED_SEQ_NUMBERS: u64 = 10_000;
 
 /// Reason given for a service that was unhealthy when the agent was restarted.
-const BEFORE_RESTART: &str = "it was ill when the agent was restarted";
+const BEFORE_RESTART: &str = "it was unhealthy when the agent was restarted";
 
 /// Startup parameters of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,8 +119,11 @@ impl Node {
         self.weight = weight;
         self.drained = drained;
         if let Some(me) = members.get(&self.me) {
-            self.health_failures =
-                me.unhealthy.iter().map(|service| (service.clone(), BEFORE_RESTART.into())).collect();
+            self.health_failures = me
+                .unhealthy
+                .iter()
+                .map(|service| (service.clone(), Unhealthy::Failed(BEFORE_RESTART.into())))
+                .collect();
             self.holds = me.holds.clone();
             self.delivery.has_failed = me.no_delivery;
         }
@@ -171,8 +175,11 @@ impl Node {
         let state = if member.eligible { HostState::Serving } else { HostState::Leaving };
         let stamp = heard.max(Stamp { incarnation: member.incarnation, seq: 0 });
         let plain = Report::minimal(host.into(), stamp, self.cluster.config, state);
-        let health_failures =
-            member.unhealthy.iter().map(|service| (service.clone(), String::new())).collect();
+        let health_failures = member
+            .unhealthy
+            .iter()
+            .map(|service| (service.clone(), Unhealthy::Failed(String::new())))
+            .collect();
         let (drained, holds) = (member.drained.clone(), member.holds.clone());
         Report {
             weight: member.weight,

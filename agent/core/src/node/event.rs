@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+use crate::unhealthy::Unhealthy;
 use crate::view::ViewId;
 
 /// A decision or observation to be logged and recorded.
@@ -123,7 +124,7 @@ pub enum Event {
         service: String,
         /// The reason why the service is unhealthy, or `None` if it is healthy.
         #[serde(rename = "ill")]
-        health_failure: Option<String>,
+        health_failure: Option<Unhealthy>,
     },
     /// A host is handing over its slices in order to leave the cluster.
     Leaving {

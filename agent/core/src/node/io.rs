@@ -15,6 +15,7 @@ use crate::probe_results::ProbeResults;
 use crate::report::{Claims, Details, ReceivedReport, Report, ServingRole, Stamp};
 use crate::slice_states::SliceStates;
 use crate::time::Time;
+use crate::unhealthy::Unhealthy;
 
 /// An input to the state machine. Recordings store the position of a variant, so add new ones at the end.
 ///
@@ -91,7 +92,7 @@ pub enum Input {
         service: String,
         /// The reason why the service is unhealthy, or `None` if it is healthy.
         #[serde(rename = "ill")]
-        health_failure: Option<String>,
+        health_failure: Option<Unhealthy>,
     },
     /// The set of delivery probes that reach this host has changed. A caller that does not use probes can omit this
     /// input.

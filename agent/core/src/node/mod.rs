@@ -96,6 +96,7 @@ use crate::probe_results::ProbeResults;
 use crate::report::Stamp;
 use crate::slices::SliceSet;
 use crate::time::{Time, Timing};
+use crate::unhealthy::Unhealthy;
 use crate::view::{Cluster, ConfigId};
 
 /// Interval between [`Input::Unauthenticated`] inputs for one host. Callers do not need to send them more often.
@@ -164,7 +165,7 @@ pub struct Node {
 
     drained: BTreeSet<String>,
     /// The services whose health check is failing on this host, with the reason for each.
-    health_failures: BTreeMap<String, String>,
+    health_failures: BTreeMap<String, Unhealthy>,
     /// The `mode: single` services without `preempt` that this host holds.
     holds: BTreeSet<String>,
     /// This host's probe results for the service network.

@@ -12,8 +12,7 @@
 use onemac_config::Check;
 use onemac_core::health::{Change, Health, Rules};
 use onemac_core::time::Time;
-
-use super::{HELD_DOWN, NOT_YET_CHECKED, ROLE_STANDBY};
+use onemac_core::unhealthy::Unhealthy;
 
 /// A change that the core must be informed of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +34,7 @@ pub(super) struct CheckState {
     pub(super) health: Health,
     phase: Phase,
     /// Last error of the check.
-    error: String,
+    error: Unhealthy,
     /// Whether the reason last reported to the core is the hold-down rather than the last error.
     held_down: bool,
     /// Whether the core may still have an error from a previous check or a previous agent.
@@ -55,7 +54,7 @@ impl CheckState {
         CheckState {
             check: check.clone(),
             phase: if check.active_only { Phase::Standby } else { Phase::Running },
-            error: NOT_YET_CHECKED.into(),
+            error: Unhealthy::Pending,
             held_down: false,
             outdated: !health.is_healthy(),
             health,
@@ -69,8 +68,9 @@ impl CheckState {
     }
 
     /// Returns why the check keeps the service unhealthy, if it does.
-    pub(super) fn failure(&self) -> Option<&str> {
-        (!self.health.is_healthy()).then_some(if self.held_down { HELD_DOWN } else { &self.error })
+    pub(super) fn failure(&self) -> Option<Unhealthy> {
+        (!self.health.is_healthy())
+            .then(|| if self.held_down { Unhealthy::Flapping } else { self.error.clone() })
     }
 
     /// Whether the check has to be run.
@@ -87,7 +87,7 @@ impl CheckState {
         }
         let change = self.health.record_check(at, result.is_ok());
         if let Err(error) = result {
-            self.error = if self.check.role { format!("{ROLE_STANDBY}{error}") } else { error };
+            self.error = if self.check.role { Unhealthy::Standby(error) } else { Unhealthy::Failed(error) };
         }
         if change.is_some() {
             return self.note(change);
@@ -117,7 +117,7 @@ impl CheckState {
             Phase::Standby => return self.assume_healthy(now),
             Phase::Starting { .. } => self.finish_starting(now),
             Phase::Running if self.health.is_healthy() => {
-                self.error = "the health check has stopped reporting results".into();
+                self.error = Unhealthy::Failed("the health check has stopped reporting results".into());
             }
             Phase::Running => {}
         }

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use onemac_config::{ClusterConfig, Service};
 use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
+use onemac_core::unhealthy::Unhealthy;
 
 use super::check::CheckState;
 use super::preempt_delay::PreemptDelays;
-use super::{AWAITING_PREEMPT_DELAY, HealthTracker, could_serve, healthy_input, unhealthy_input};
+use super::{HealthTracker, could_serve, healthy_input, unhealthy_input};
 use crate::core_config::DEFAULT_SERVICE;
 
 /// Number of check intervals for which a gateway keeps its sessions after its check has failed. If the target of the
@@ -63,7 +64,7 @@ impl HealthTracker {
         let input = |service: String| {
             let is_usable = !self.links.lost.contains_key(&service) && could_serve(&self.checked, &service);
             match restart_delay(&mut self.returning, &service, is_usable, now) {
-                true => unhealthy_input(&service, AWAITING_PREEMPT_DELAY),
+                true => unhealthy_input(&service, Unhealthy::PreemptDelay),
                 false => healthy_input(service),
             }
         };

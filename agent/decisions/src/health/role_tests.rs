@@ -32,8 +32,8 @@ fn failed_role_check_is_not_a_fault() {
         ));
         healths.record_check_result(at(1), ("db", 0), Err("refused".into()));
         let reason = healths.unhealthy_reason("db").unwrap();
-        assert!(reason.ends_with("refused"));
-        assert_eq!(crate::unhealthy::Unhealthy::decode(&reason).is_fault(), expected);
+        assert!(reason.clone().encode().ends_with("refused"));
+        assert_eq!(reason.is_fault(), expected);
     }
 }
 
@@ -44,7 +44,7 @@ fn only_tracked_links_affect_a_service() {
     assert_eq!(healths.set_links(at(0), up(&["eth1", "eth2"])), [healthy_input("web".into())]);
     assert_eq!(healths.set_links(at(1), up(&["eth1", "eth2", "eth3"])), []);
     assert_eq!(healths.set_links(at(2), up(&["eth1"])).len(), 1);
-    assert!(healths.unhealthy_reason("web").unwrap().contains("eth2"));
+    assert!(healths.unhealthy_reason("web").unwrap().to_string().contains("eth2"));
     assert_eq!(healths.unhealthy_reason("dns"), None);
     // A reload that stops tracking the interface clears the failure.
     let inputs = healths.sync_checks(at(3), &config("{ name: web, ports: [80] }"), Some(&BTreeSet::new()));
@@ -58,7 +58,7 @@ fn returning_link_restarts_preempt_delay() {
     );
     healths.set_links(at(0), up(&["eth1"]));
     healths.set_links(at(5), up(&[]));
-    assert_eq!(healths.set_links(at(7), up(&["eth1"])), [unhealthy_input("web", AWAITING_PREEMPT_DELAY)]);
+    assert_eq!(healths.set_links(at(7), up(&["eth1"])), [unhealthy_input("web", Unhealthy::PreemptDelay)]);
     assert_eq!(healths.held_down_until("web"), Some(at(17)));
 }
 

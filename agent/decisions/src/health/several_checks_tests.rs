@@ -31,7 +31,7 @@ fn fail_to_start(healths: &mut HealthTracker, start: u64) -> u64 {
 #[test]
 fn all_checks_must_pass_and_each_has_its_own_thresholds() {
     let mut healths = tracker(TWO);
-    assert_eq!(record(&mut healths, 1, 0, true), Some(unhealthy_input("db", NOT_YET_CHECKED)));
+    assert_eq!(record(&mut healths, 1, 0, true), Some(unhealthy_input("db", Unhealthy::Pending)));
     assert_eq!(record(&mut healths, 1, 1, true), Some(healthy()));
     assert_eq!(record(&mut healths, 2, 1, false), None);
     assert_eq!(record(&mut healths, 2, 0, true), None);

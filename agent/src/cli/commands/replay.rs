@@ -12,7 +12,7 @@ use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
 use onemac_rules::MacAddr;
 
-use crate::observe::conditions::{Unhealthy, event};
+use crate::observe::conditions::event;
 use crate::storage::recording::{self, Entry, RunHeader};
 use crate::util::error::Result;
 
@@ -166,7 +166,7 @@ fn describe(input: &Input) -> String {
             format!("service {service} is healthy on this host")
         }
         Input::Health { service, health_failure: Some(why) } => {
-            format!("service {service} is unhealthy on this host: {}", Unhealthy::decode(why))
+            format!("service {service} is unhealthy on this host: {why}")
         }
         Input::Delivery(sight) if sight.missing.is_empty() => {
             "receiving delivery probes from all hosts".into()

@@ -43,7 +43,7 @@ impl Snapshot<'_> {
     }
 
     /// Returns the latest health check error for a service on a host, if the service is unhealthy there.
-    pub(super) fn health_reason(&self, host: &HostStatus, service: &str) -> Option<String> {
+    pub(super) fn health_reason(&self, host: &HostStatus, service: &str) -> Option<Unhealthy> {
         match host.name == self.context.host.name {
             true => self.agent.healths.unhealthy_reason(service),
             false => host.report.health_failures.get(service).cloned(),
@@ -59,7 +59,7 @@ impl Snapshot<'_> {
         let exclusion = host.ineligible.get(service).copied().map(exclusion);
         let exclusion = exclusion.or((!host.report.state.is_serving()).then_some(Absent));
         let reason = self.health_reason(host, service);
-        let reason = reason.as_deref().map(Unhealthy::decode);
+        let reason = reason.as_ref();
         let health = reason.map(|reason| match reason.is_fault() {
             true => format!("unhealthy: {reason}"),
             false => reason.to_string(),
@@ -94,7 +94,7 @@ impl Snapshot<'_> {
         }
     }
 
-    fn check_state(&self, host: &HostStatus, service: &str, reason: Option<Unhealthy<'_>>) -> CheckState {
+    fn check_state(&self, host: &HostStatus, service: &str, reason: Option<&Unhealthy>) -> CheckState {
         let is_active = host.report.claims.get(service).is_some_and(|slices| !slices.is_empty());
         let is_checked = self.context.config.service(service).is_some_and(|service| {
             service.check.iter().any(|check| is_active || !check.active_only)
@@ -130,8 +130,7 @@ impl Snapshot<'_> {
         let services = setup::services(config).into_iter();
         let mut linked = services.filter(|other| other != service && leader(other) == leader(service));
         let reason = linked.find_map(|other| {
-            let state = match host.report.health_failures.get(&other).map(|reason| Unhealthy::decode(reason))
-            {
+            let state = match host.report.health_failures.get(&other) {
                 _ if host.report.drained.contains(&other) => "drained",
                 Some(reason) if reason.is_fault() => "unhealthy",
                 Some(_) => "not active",

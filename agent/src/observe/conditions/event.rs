@@ -2,7 +2,7 @@
 
 use onemac_core::node::{Event, HoldReason};
 
-use super::{HoldContext, Text, Unhealthy, hold};
+use super::{HoldContext, Text, hold};
 use crate::observe::events::Level;
 use crate::util::names::join_with_and;
 
@@ -90,7 +90,7 @@ pub fn describe(event: &Event) -> (Level, String) {
         Event::Health { host, service, health_failure: None } => {
             (Info, format!("service {service} is healthy on {}", who(host)))
         }
-        Event::Health { host, service, health_failure: Some(reason) } => match Unhealthy::decode(reason) {
+        Event::Health { host, service, health_failure: Some(reason) } => match reason {
             reason if reason.is_fault() => {
                 (Warn, format!("service {service} is unhealthy on {}: {reason}", who(host)))
             }

@@ -31,7 +31,7 @@ mod text;
 
 use onemac_core::node::HoldReason;
 
-pub use onemac_decisions::unhealthy::Unhealthy;
+pub use onemac_core::unhealthy::Unhealthy;
 
 pub use self::client::{ClientFault, Ipv6Fault, LocalConflict};
 pub use self::codes::Code;

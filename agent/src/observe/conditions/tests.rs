@@ -1,7 +1,6 @@
 use std::collections::BTreeSet;
 
 use onemac_decisions::delivery::return_path::Missing;
-use onemac_decisions::health::{AWAITING_PREEMPT_DELAY, HELD_DOWN, NOT_YET_CHECKED};
 use serde_json::{Value, json};
 
 use super::*;
@@ -105,7 +104,7 @@ fn firewall_warning_lists_the_blocked_services() {
 fn health_reasons_keep_their_wire_format() {
     assert_eq!(Unhealthy::decode("its check has no result yet"), Unhealthy::Pending);
     assert_eq!(Unhealthy::decode("it is well, and waits for `preempt_delay`"), Unhealthy::PreemptDelay);
-    let faults = [NOT_YET_CHECKED, AWAITING_PREEMPT_DELAY, HELD_DOWN, "refused"]
-        .map(|reason| Unhealthy::decode(reason).is_fault());
+    let faults = [Unhealthy::Pending, Unhealthy::PreemptDelay, Unhealthy::Flapping, "refused".into()]
+        .map(|reason| Unhealthy::decode(&reason.encode()).is_fault());
     assert_eq!(faults, [false, false, true, true]);
 }

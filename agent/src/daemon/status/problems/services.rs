@@ -47,14 +47,19 @@ impl Detector<'_> {
         let mut conditions = Vec::new();
         for host in self.alive() {
             for (service, reported) in &host.report.health_failures {
-                if Unhealthy::decode(reported).is_fault()
+                if reported.is_fault()
                     && let Some(failover) = self.failover(host, service)
                 {
                     // The latest local error may be newer than the one in this host's report.
                     let reason =
                         self.snapshot.health_reason(host, service).unwrap_or_else(|| reported.clone());
                     let (service, host) = (service.clone(), host.name.clone());
-                    conditions.push(Condition::ServiceUnhealthy { service, host, reason, failover });
+                    conditions.push(Condition::ServiceUnhealthy {
+                        service,
+                        host,
+                        reason: reason.encode(),
+                        failover,
+                    });
                 }
             }
         }
