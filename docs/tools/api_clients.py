@@ -10,6 +10,7 @@ import json
 import select
 import ssl
 import sys
+from typing import Any
 
 TIMEOUT_S = 10
 PAUSE_S = 0.1
@@ -20,7 +21,8 @@ def request(vip: str, address: str, context: ssl.SSLContext) -> str:
     try:
         connection.request("GET", "/api/v1/namespaces/default")
         # kubeadm puts the node's name into its API server's certificate.
-        names = [name for _, name in connection.sock.getpeercert()["subjectAltName"]]
+        certificate: Any = connection.sock.getpeercert()
+        names = [name for _, name in certificate["subjectAltName"]]
         response = connection.getresponse()
         response.read()
         return next(name for name in names if name.startswith("cp")) if response.status == 200 else response.reason

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs docs/how-to/containers.md with Podman on two hosts in network namespaces. test-env/artefacts calls this."""
+"""Runs docs/how-to/containers.md with Podman on two hosts in network namespaces. test-env/release-tests/artefacts calls this."""
 
 import argparse
 import contextlib

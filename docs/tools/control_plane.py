@@ -60,7 +60,7 @@ class ControlPlane:
         cgroup = pathlib.Path(mount, f"onemac-kubernetes-{os.getpid()}")
         cgroup.mkdir()
         # This runs after the nodes have been powered off, because they are created later.
-        self.lab.cleanup.callback(subprocess.run, ["find", cgroup, "-depth", "-type", "d", "-delete"], check=True)
+        self.lab.cleanup.callback(subprocess.run, ["find", str(cgroup), "-depth", "-type", "d", "-delete"], check=True)
         return cgroup
 
     def build_pause_image(self) -> None:

@@ -1,4 +1,4 @@
-"""Runs the fenced commands of the how-to guides on the quick start's cluster. test-env/package runs the indented ones."""
+"""Runs the fenced commands of the how-to guides on the quick start's cluster. test-env/release-tests/package runs the indented ones."""
 
 import json
 import pathlib

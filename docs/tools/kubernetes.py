@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs docs/how-to/kubernetes.md on three control plane nodes in network namespaces. test-env/kubernetes calls this."""
+"""Runs docs/how-to/kubernetes.md on three control plane nodes in network namespaces. test-env/release-tests/kubernetes calls this."""
 
 import argparse
 import base64

@@ -6,7 +6,7 @@ served as the README says, or if the quoted `onemac status` output differs from 
 It then runs some of the how-to guides on the same cluster (see guides.py).
 With --write, it instead updates that output in the README and draws docs/failover.svg.
 
-The hosts have no systemd or apt, so those commands are emulated here. test-env/package tests the real package
+The hosts have no systemd or apt, so those commands are emulated here. test-env/release-tests/package tests the real package
 and its systemd unit. Needs root, nginx and curl.
 """
 
@@ -52,7 +52,8 @@ def execute(lab: Lab, machine: Machine, line: str) -> None:
 
 
 def normalise(status: str) -> list[str]:
-    """Masks what differs from run to run: durations, view IDs and conntrack usage."""
+    """Masks what differs from run to run: packet rates, durations, view IDs and conntrack usage."""
+    status = re.sub(r"(unknown|[\d,]+)(?= +(un)?healthy$)", "N", status, flags=re.MULTILINE)
     status = re.sub(r"[\d.]+ m?s\b|\b[0-9a-f]{8}\b", "N", status)
     lines = [re.sub(r"\d+", "N", line) if "conntrack" in line.lower() else line for line in status.splitlines()]
     return [" ".join(line.split()) for line in lines]
@@ -79,8 +80,8 @@ def quick_start(lab: Lab, write: bool) -> None:
             host, command = first.split("# ")
             outputs += 1
             if write:
-                # Give handovers time to finish, so that the output shows the steady state.
-                time.sleep(5)
+                # Wait for the steady state, in which handovers have finished and the traffic has been measured.
+                time.sleep(25)
                 before, _, after = readme.rpartition(block[0]) if outputs > 1 else readme.partition(block[0])
                 readme = f"{before}```console\n{first}\n{lab.machines[host].run(command)}```{after}"
             else:
