@@ -97,6 +97,12 @@ fn numbers(parameters: &[u32]) -> Vec<u8> {
 }
 
 impl Set {
+    /// Whether user data from the kernel has this set's declaration, with any comment.
+    pub(crate) fn is_declared_by(&self, found: &[u8]) -> bool {
+        let is_declaration = |(kind, _): &(u32, &[u8])| *kind != sys::NFTNL_UDATA_SET_COMMENT;
+        entries(&self.userdata()).filter(is_declaration).eq(entries(found).filter(is_declaration))
+    }
+
     /// Encodes the key's byte order and expression, and the set's comment, as user data.
     pub(crate) fn userdata(&self) -> Vec<u8> {
         let mut data = Vec::new();
@@ -143,6 +149,16 @@ impl Table {
         put_text(&mut data, sys::NFTNL_UDATA_TABLE_COMMENT, &self.comment);
         data
     }
+}
+
+/// Returns the type and the value of each entry.
+fn entries(mut data: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || {
+        let ([kind, len], rest) = data.split_first_chunk()?;
+        let (value, rest) = rest.split_at_checked(usize::from(*len))?;
+        data = rest;
+        Some((u32::from(*kind), value))
+    })
 }
 
 /// Appends a type-length-value entry, with one byte each for the type and length. libnftnl rejects longer values,

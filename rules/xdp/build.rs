@@ -19,7 +19,7 @@ fn main() {
         Some(_) => {}
         None => {
             println!(
-                "cargo::warning=no clang: `xdp` in a definition will have no effect (apt-get install clang)"
+                "cargo::warning=clang was not found, so `xdp` in the config file will have no effect (apt-get install clang)"
             );
             // Rerun if clang is installed later. Watch the directory, because watching a missing path would trigger a
             // full rebuild every time.

@@ -6,8 +6,8 @@
 //!
 //! An upgrade or a rollback updates the tables of another release in place, which limits what may change:
 //!
-//! - The comment of a table, set or chain must stay. The kernel cannot modify it, so the table would be replaced, and
-//!   packets in flight would be lost.
+//! - The comments of the netdev table and of its sets and chains must stay for as long as a rollback to 0.4.0 is supported.
+//!   That release replaces a table with other comments, which loses packets in flight and a director's connections.
 //! - The name of a set, or of a chain that a map points to, must stay. Agents read their state back by these names, and
 //!   a lookup can miss an element that is being replaced.
 //! - The comment of a rule may change, and so may any other chain if its name changes too.

@@ -1,4 +1,7 @@
 //! Compares the desired tables with the ones found in the kernel.
+//!
+//! The comments of tables, sets and chains are ignored. The kernel cannot change them, so a release that rewords one would
+//! otherwise replace the table in an upgrade.
 
 use std::fmt;
 
@@ -32,7 +35,6 @@ pub(super) fn table(wanted: &Table, found: Option<&FoundTable>) -> Result<Vec<Di
     match found {
         None => comparison.add("", Some(place), None),
         Some(found) => {
-            comparison.userdata("", &wanted.comment, &wanted.userdata(), &found.userdata);
             comparison.sets(wanted, found)?;
             comparison.chains(wanted, found)?;
         }
@@ -50,13 +52,6 @@ impl Comparison {
         let (wanted, found) = (wanted.to_string(), found.to_string());
         if wanted != found {
             self.add(place, Some(format!("{what} {wanted}")), Some(format!("{what} {found}")));
-        }
-    }
-
-    fn userdata(&mut self, place: &str, comment: &str, wanted: &[u8], found: &[u8]) {
-        if wanted != found {
-            let wanted = format!("comment \"{comment}\"");
-            self.add(place, Some(wanted), Some("another comment or declaration".into()));
         }
     }
 
@@ -87,8 +82,9 @@ impl Comparison {
             self.unequal(place, "timeout in ms", timeout(wanted), found.timeout.unwrap_or(0));
         }
         self.unequal(place, "size", wanted.size.unwrap_or(0), found.size.unwrap_or(0));
-        let declaration = format!("{} {}", wanted.declaration(), wanted.comment);
-        self.userdata(place, &declaration, &wanted.userdata(), &found.userdata);
+        if !wanted.is_declared_by(&found.userdata) {
+            self.add(place, Some(wanted.declaration()), Some("another declaration".into()));
+        }
 
         if wanted.filled != ElementSource::ByCommits {
             return Ok(());
@@ -144,7 +140,6 @@ impl Comparison {
     }
 
     fn chain(&mut self, place: &str, wanted: &Chain, found: &FoundChain) -> Result<(), Error> {
-        self.userdata(place, &wanted.comment, &wanted.userdata(), &found.userdata);
         self.unequal(place, "", hook(wanted), found_hook(found));
 
         let expected = |rule: &Rule| expected(self.family, rule);
@@ -201,7 +196,7 @@ pub(super) fn has_same_declaration(wanted: &Set, found: &FoundSet) -> bool {
         && wanted.flags() == found.flags
         && has_timeout(wanted, found.timeout)
         && wanted.size.unwrap_or(0) == found.size.unwrap_or(0)
-        && wanted.userdata() == found.userdata
+        && wanted.is_declared_by(&found.userdata)
 }
 
 /// Returns the default timeout of a set's elements in milliseconds, or zero if there is none.

@@ -55,7 +55,6 @@ pub(crate) struct FoundElement {
 pub(crate) struct FoundChain {
     pub name: String,
     pub hook: Option<FoundHook>,
-    pub userdata: Vec<u8>,
     pub rules: Vec<FoundRule>,
 }
 
@@ -289,8 +288,6 @@ pub(crate) fn chains(socket: &mut Socket, home: TableId<'_>) -> Result<Vec<Found
             if text(sys::nftnl_chain_get_str(c, sys::NFTNL_CHAIN_TABLE as u16)) != home.table {
                 return true;
             }
-            let mut len = 0;
-            let data = sys::nftnl_chain_get_data(c, sys::NFTNL_CHAIN_USERDATA as u16, &mut len);
             let hook = sys::nftnl_chain_is_set(c, sys::NFTNL_CHAIN_HOOKNUM as u16).then(|| FoundHook {
                 kind: text(sys::nftnl_chain_get_str(c, sys::NFTNL_CHAIN_TYPE as u16)),
                 number: sys::nftnl_chain_get_u32(c, sys::NFTNL_CHAIN_HOOKNUM as u16),
@@ -301,7 +298,6 @@ pub(crate) fn chains(socket: &mut Socket, home: TableId<'_>) -> Result<Vec<Found
             found.push(FoundChain {
                 name: text(sys::nftnl_chain_get_str(c, sys::NFTNL_CHAIN_NAME as u16)),
                 hook,
-                userdata: bytes(data.cast(), len),
                 rules: Vec::new(),
             });
         }

@@ -20,7 +20,7 @@ pub(super) trait ExistingTable {
     fn sets(&self) -> impl Iterator<Item = &str>;
 
     /// Whether this table can be updated in place to match `wanted`. Objects that exist in both must have identical
-    /// declarations, because set declarations, hooks and comments cannot be modified.
+    /// declarations, because set declarations and hooks cannot be modified.
     fn is_compatible_with(&self, wanted: &Table) -> bool;
 
     /// Whether a set must be deleted and created again, because its size cannot be changed in place.
@@ -99,14 +99,11 @@ impl ExistingTable for FoundTable {
             None => true,
         };
         let chain_fits = |chain: &Chain| match self.chains.iter().find(|f| f.name == chain.name) {
-            Some(found) => {
-                compare::hook(chain) == compare::found_hook(found) && chain.userdata() == found.userdata
-            }
+            Some(found) => compare::hook(chain) == compare::found_hook(found),
             None => true,
         };
-        wanted.userdata() == self.userdata
-            && wanted.sets.iter().all(set_fits)
-            && wanted.chains.iter().all(chain_fits)
+        // A table without any comment was made by another program, and `rules_missing` would keep reporting it.
+        !self.userdata.is_empty() && wanted.sets.iter().all(set_fits) && wanted.chains.iter().all(chain_fits)
     }
 
     fn has_rules(&self, family: Family, wanted: &Chain) -> Result<bool, Error> {
@@ -153,18 +150,13 @@ impl ExistingTable for Table {
         let declared = |set: &Set| {
             // A set can be resized if all of its elements are known.
             let size = set.size.filter(|_| set.filled != ElementSource::ByCommits);
-            (set.key, size, set.timeout, set.data, set.filled, set.comment.clone(), set.declaration())
+            (set.key, size, set.timeout, set.data, set.filled, set.declaration())
         };
         let set_fits =
             |set: &Set| self.set(&set.name).is_none_or(|present| declared(present) == declared(set));
-        let chain_fits = |chain: &Chain| {
-            let is_same =
-                |present: &Chain| (&present.hook, &present.comment) == (&chain.hook, &chain.comment);
-            self.chain(&chain.name).is_none_or(is_same)
-        };
-        self.comment == wanted.comment
-            && wanted.sets.iter().all(set_fits)
-            && wanted.chains.iter().all(chain_fits)
+        let chain_fits =
+            |chain: &Chain| self.chain(&chain.name).is_none_or(|present| present.hook == chain.hook);
+        wanted.sets.iter().all(set_fits) && wanted.chains.iter().all(chain_fits)
     }
 
     fn needs_resizing(&self, wanted: &Set) -> bool {

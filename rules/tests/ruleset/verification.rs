@@ -190,3 +190,26 @@ fn verification_detects_any_parameter_change() {
         assert_eq!(netfilter.verify(&ruleset(&dual_stack())).unwrap(), []);
     });
 }
+
+/// Another release may word its comments differently.
+#[test]
+#[ignore = "needs root"]
+fn other_comments_do_not_replace_a_table() {
+    in_namespace(|| {
+        let wanted = ruleset(&dual_stack());
+        let mut reworded = wanted.clone();
+        for table in &mut reworded.tables {
+            let sets = table.sets.iter_mut().map(|set| &mut set.comment);
+            let chains = table.chains.iter_mut().map(|chain| &mut chain.comment);
+            for comment in sets.chain(chains).chain([&mut table.comment]) {
+                *comment = "reworded".into();
+            }
+        }
+        let mut netfilter = Netfilter::open().unwrap();
+        netfilter.install(&reworded).unwrap();
+        let comments = listing().matches("reworded").count();
+        assert_eq!(netfilter.verify(&wanted).unwrap(), []);
+        netfilter.install(&wanted).unwrap();
+        assert_eq!(listing().matches("reworded").count(), comments);
+    });
+}
