@@ -99,7 +99,7 @@ pub fn report_trial(report: &mut Report, trial: Trial) {
             "the kernel lacks a feature that the agent needs",
             failure.to_string(),
             "load the missing module (`modprobe -a macvlan nf_tables nft_ct nf_conntrack nft_fwd_netdev \
-             nft_numgen`), or use a kernel that has it, such as Linux 5.16 or later",
+             nft_numgen`), or use a kernel that has it, such as Linux 5.17 or later",
         ),
         Trial::Skipped(why) => {
             let advice = match nix::unistd::geteuid().is_root() {

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -444,6 +445,10 @@ fn ipv6_problem(ServiceInterface { name, mtu, .. }: &ServiceInterface) -> Option
         // The kernel disables IPv6 on an interface with a smaller MTU (RFC 8200, 5).
         _ if *mtu < IPV6_MTU => Some(Ipv6Fault::SmallMtu { interface: name.clone(), mtu: *mtu }),
         Ok(1) => Some(Ipv6Fault::Disabled { interface: name.clone() }),
+        // The kernel was started with `ipv6.disable=1`.
+        Err(_) if !Path::new("/proc/sys/net/ipv6").exists() => {
+            Some(Ipv6Fault::Disabled { interface: name.clone() })
+        }
         _ => None,
     }
 }

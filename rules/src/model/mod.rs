@@ -305,7 +305,7 @@ pub struct Hook {
 pub enum HookPoint {
     /// netdev: frames received on the named interface.
     Ingress(String),
-    /// netdev: frames about to be sent on the named interface. Requires kernel 5.16.
+    /// netdev: frames about to be sent on the named interface. `fwd` works here from Linux 5.17 on.
     Egress(String),
     /// inet: incoming packets, before routing.
     Prerouting,

@@ -78,6 +78,18 @@ pub enum Error {
         /// The underlying I/O error.
         source: io::Error,
     },
+    /// The transaction does not fit into the largest send buffer that this process may have.
+    #[error(
+        "cannot {what}: the transaction has {bytes} bytes, which is more than the socket's send buffer holds; run \
+         `sysctl -w net.core.wmem_max={}`, on the container's host if this is a container",
+        bytes.next_power_of_two()
+    )]
+    TooLarge {
+        /// The operation that failed.
+        what: String,
+        /// Size of the transaction.
+        bytes: usize,
+    },
     /// The reply cannot be received.
     #[error("cannot receive the kernel's reply to \"{what}\": {source}")]
     Receive {
@@ -160,6 +172,7 @@ pub(crate) enum Object {
     Chain,
     EgressChain,
     InetChain,
+    ChainContents,
     Rules,
     InetRules,
     Conntrack,
@@ -187,7 +200,7 @@ pub(crate) fn from_errno(object: Object, what: String, errno: Errno) -> Error {
         (Object::EgressChain, _) if not_there => Error::Unsupported {
             what,
             errno,
-            needs: "the kernel needs nf_tables on egress (Linux 5.16 or newer, CONFIG_NETFILTER_EGRESS)",
+            needs: "the kernel needs nf_tables on egress (Linux 5.17 or newer, CONFIG_NETFILTER_EGRESS)",
         },
         (Object::Conntrack, Errno::EINVAL | Errno::EOPNOTSUPP) => Error::Unsupported {
             what,
@@ -197,26 +210,29 @@ pub(crate) fn from_errno(object: Object, what: String, errno: Errno) -> Error {
         (Object::InetChain, _) if not_there => Error::Unsupported {
             what,
             errno,
-            needs: "the kernel needs nf_tables for IPv4, IPv6 and ARP (CONFIG_NF_TABLES_INET, CONFIG_NF_TABLES_ARP)",
+            needs: "the kernel needs nf_tables for IPv4, IPv6 and ARP (CONFIG_NF_TABLES_INET, CONFIG_NF_TABLES_ARP), \
+                 and the module nft_chain_nat for a NAT chain",
         },
         (Object::InetRules, Errno::EOPNOTSUPP | Errno::ENOENT) => Error::Unsupported {
             what,
             errno,
-            needs: "the kernel needs route lookups (CONFIG_NFT_FIB_INET) and, to track TCP connections, \
-                 conntrack (CONFIG_NF_CONNTRACK, CONFIG_NFT_CT)",
+            needs: "this rule needs the module nft_fib_inet, nft_ct (conntrack), nft_nat or nft_masq; load it with \
+                 `modprobe`, or reboot if the kernel package was upgraded",
         },
         (_, Errno::EBUSY) => Error::Rejected {
             what,
             errno,
             advice: "another program owns it; try again, or stop that program",
         },
-        (Object::Rules, Errno::EOPNOTSUPP) => Error::Unsupported {
+        // The kernel reports an expression whose module it cannot load as ENOENT.
+        (Object::Rules, Errno::EOPNOTSUPP | Errno::ENOENT) => Error::Unsupported {
             what,
             errno,
-            needs: "the kernel needs the expressions of this rule (CONFIG_NFT_HASH, CONFIG_NFT_NUMGEN, \
-                 CONFIG_NFT_FWD_NETDEV)",
+            needs: "this rule needs Linux 5.17 or newer and one of the modules nft_hash, nft_numgen, nft_limit, \
+                 nft_fwd_netdev, nft_dup_netdev or nft_fib_netdev; load it with `modprobe`, or reboot if the \
+                 kernel package was upgraded",
         },
-        (Object::Elements | Object::Rules | Object::Set, Errno::ENOENT) => Error::Rejected {
+        (Object::Elements | Object::ChainContents | Object::Set, Errno::ENOENT) => Error::Rejected {
             what,
             errno,
             advice: "another program has changed the tables, so they must be reinstalled",
@@ -248,12 +264,13 @@ mod tests {
             (Object::Table, Errno::EAFNOSUPPORT, "CONFIG_NF_TABLES_NETDEV"),
             (Object::Chain, Errno::ENOENT, "on ingress"),
             (Object::Chain, Errno::EBUSY, "another program"),
-            (Object::EgressChain, Errno::EOPNOTSUPP, "Linux 5.16"),
+            (Object::EgressChain, Errno::EOPNOTSUPP, "Linux 5.17"),
             (Object::InetChain, Errno::EOPNOTSUPP, "CONFIG_NF_TABLES_INET"),
             (Object::InetRules, Errno::ENOENT, "conntrack"),
             (Object::Conntrack, Errno::EINVAL, "nf_conntrack_netlink"),
-            (Object::Rules, Errno::EOPNOTSUPP, "CONFIG_NFT_HASH"),
-            (Object::Rules, Errno::ENOENT, "must be reinstalled"),
+            (Object::Rules, Errno::EOPNOTSUPP, "Linux 5.17"),
+            (Object::Rules, Errno::ENOENT, "modprobe"),
+            (Object::ChainContents, Errno::ENOENT, "must be reinstalled"),
             (Object::Elements, Errno::ENOENT, "must be reinstalled"),
             (Object::Elements, Errno::ENFILE, "set is full"),
             (Object::Set, Errno::ERANGE, "report"),

@@ -14,7 +14,7 @@ use nftnl::nftnl_sys::libc;
 use nix::{
     errno::Errno,
     fcntl::{FcntlArg, FdFlag, OFlag, fcntl},
-    sys::socket::{setsockopt, sockopt},
+    sys::socket::{getsockopt, setsockopt, sockopt},
 };
 
 use super::{
@@ -38,6 +38,8 @@ pub(crate) struct Socket {
     scratch: Scratch,
     sequence: u32,
     send_buffer: usize,
+    /// The size beyond which the send buffer cannot grow, if there is one.
+    pub(crate) send_limit: Option<usize>,
 }
 
 /// Outcome of a dump of kernel objects.
@@ -56,6 +58,7 @@ impl Socket {
             scratch: Scratch::new(),
             sequence: 0,
             send_buffer: 0,
+            send_limit: None,
         };
         let failed = |option| move |errno| Error::SocketOption { option, errno };
         fcntl(this.fd(), FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map_err(failed("O_NONBLOCK"))?;
@@ -64,8 +67,9 @@ impl Socket {
         // By default, error replies include a full copy of the rejected message.
         this.cap_acknowledgements().map_err(failed("NETLINK_CAP_ACK"))?;
         this.grow_send_buffer(256 * 1024)?;
-        // Ignore errors. Without the required privilege, the transaction itself fails with a better message.
-        let _ = setsockopt(&this.fd(), sockopt::RcvBufForce, &RECEIVE_BUFFER);
+        setsockopt(&this.fd(), sockopt::RcvBufForce, &RECEIVE_BUFFER)
+            .or_else(|_| setsockopt(&this.fd(), sockopt::RcvBuf, &RECEIVE_BUFFER))
+            .map_err(failed("SO_RCVBUF"))?;
         Ok(this)
     }
 
@@ -90,19 +94,20 @@ impl Socket {
 
     /// Grows the send buffer to fit a transaction of `bytes` bytes, because it must be sent in a single call.
     fn grow_send_buffer(&mut self, bytes: usize) -> Result<(), Error> {
-        if bytes <= self.send_buffer {
-            return Ok(());
-        }
         // The kernel reserves 32 bytes of the buffer.
         let wanted = (bytes + 4096).next_power_of_two();
-        match setsockopt(&self.fd(), sockopt::SndBufForce, &wanted) {
-            // Without the required privilege, the transaction itself fails with a better message.
-            Ok(()) | Err(Errno::EPERM) => {
-                self.send_buffer = wanted;
-                Ok(())
-            }
-            Err(errno) => Err(Error::SocketOption { option: "SO_SNDBUFFORCE", errno }),
+        if wanted <= self.send_buffer {
+            return Ok(());
         }
+        let failed = |errno| Error::SocketOption { option: "SO_SNDBUF", errno };
+        // Root in an unprivileged container may change nftables, but may not exceed `net.core.wmem_max`.
+        let is_limited = setsockopt(&self.fd(), sockopt::SndBufForce, &wanted).is_err();
+        if is_limited {
+            setsockopt(&self.fd(), sockopt::SndBuf, &(libc::c_int::MAX as usize)).map_err(failed)?;
+        }
+        self.send_buffer = getsockopt(&self.fd(), sockopt::SndBuf).map_err(failed)?;
+        self.send_limit = is_limited.then_some(self.send_buffer);
+        Ok(())
     }
 
     /// Returns the first sequence number of the next transaction.
@@ -276,6 +281,9 @@ impl Socket {
             match self.socket.send(bytes) {
                 Ok(_) => return Ok(()),
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+                Err(e) if e.raw_os_error() == Some(libc::EMSGSIZE) => {
+                    return Err(Error::TooLarge { what: what.into(), bytes: bytes.len() });
+                }
                 Err(source) => return Err(Error::Send { what: what.into(), source }),
             }
         }
@@ -332,4 +340,26 @@ fn error_in(payload: &[u8]) -> Option<Errno> {
 
 fn receive_error(what: &str, errno: Errno) -> Error {
     Error::Receive { what: what.into(), source: errno.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unprivileged_socket_gets_the_largest_buffer_and_names_the_sysctl() {
+        let unprivileged = std::thread::spawn(|| {
+            // SAFETY: the call takes no pointers. Unlike libc's wrapper, it affects only this thread. It fails if the
+            // thread has no privileges to give up.
+            unsafe { libc::syscall(libc::SYS_setresuid, 65_534, 65_534, 65_534) };
+            let socket = Socket::open().unwrap();
+            let allowed = std::fs::read_to_string("/proc/sys/net/core/wmem_max").unwrap();
+            // The kernel doubles the size.
+            let limit = 2 * allowed.trim().parse::<usize>().unwrap();
+            assert_eq!(socket.send_limit, Some(limit));
+            let error = socket.send(&vec![0; limit], "install the ruleset").unwrap_err().to_string();
+            assert!(error.contains("sysctl -w net.core.wmem_max="), "{error}");
+        });
+        unprivileged.join().unwrap();
+    }
 }

@@ -151,7 +151,7 @@ impl Transaction {
     pub(crate) fn flush_chain(&mut self, home: TableId<'_>, chain: &str) -> Result<(), Error> {
         let what = format!("flush chain {home} {chain}");
         self.message(
-            Object::Rules,
+            Object::ChainContents,
             what,
             libc::NFT_MSG_DELRULE,
             home,

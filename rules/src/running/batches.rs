@@ -3,7 +3,6 @@
 //! The kernel does not preempt a transaction for other work, and it allocates a page for each element if any process on
 //! the machine is listening for changes.
 
-use super::MAX_BATCH_ELEMENTS;
 use crate::{
     desired::{SLICES, kind_and_service},
     model::{Edit, KeyType, Ruleset, Set},
@@ -17,7 +16,7 @@ impl Netfilter {
         let comes_later = |set: &Set| matches!(set.key, KeyType::Slice { .. });
         let sets = ruleset.tables.iter().flat_map(|table| &table.sets);
         let sizes = sets.filter(|set| comes_later(set)).map(|set| set.elements.len());
-        if sizes.clone().sum::<usize>() <= MAX_BATCH_ELEMENTS || self.exists()? {
+        if sizes.clone().sum::<usize>() <= self.batch_elements() || self.exists()? {
             return self.install(ruleset);
         }
         let mut bare = ruleset.clone();
@@ -32,7 +31,7 @@ impl Netfilter {
         // Fill the slice maps last, because accepted packets depend on all the other maps.
         maps.sort_by_key(|(_, [edit])| kind_and_service(&edit.set).0 == SLICES);
         let largest = sizes.max().unwrap_or(1);
-        for portion in maps.chunks((MAX_BATCH_ELEMENTS / largest).max(1)) {
+        for portion in maps.chunks((self.batch_elements() / largest).max(1)) {
             let edits: Vec<_> = portion.iter().map(|(home, edit)| (*home, &edit[..])).collect();
             self.edit("install the ruleset", &edits, &[])?;
         }

@@ -26,6 +26,8 @@ use crate::{
 /// each one and the kernel allocates a page per element if any process is listening for changes. They must also be few,
 /// because each one makes the kernel examine the maps of all services.
 const MAX_BATCH_ELEMENTS: usize = 16_384;
+/// Upper bound for the size of a slice's element in a transaction.
+const ELEMENT_BYTES: usize = 128;
 
 impl Netfilter {
     /// Updates slice states and the connections on other hosts, renews the lease, and adds or removes temporary chains,
@@ -54,7 +56,7 @@ impl Netfilter {
         let (mut transactions, mut open, mut elements) = (Vec::new(), edits.next().unwrap_or_default(), 0);
         for of_service in edits {
             let more: usize = of_service.iter().map(|edit| edit.out.len() + edit.into.len()).sum();
-            if elements + more > MAX_BATCH_ELEMENTS {
+            if elements + more > self.batch_elements() {
                 transactions.push(std::mem::take(&mut open));
                 elements = 0;
             }
@@ -74,6 +76,13 @@ impl Netfilter {
                 chains.iter().filter(|edit| is_due(edit)).map(|edit| (inet, edit.clone())).collect();
             self.edit("change the slices", &[(netdev, edits), (inet, programs)], &due)
         })
+    }
+
+    /// Returns the number of changed elements per transaction, which is lower if the send buffer is limited.
+    fn batch_elements(&self) -> usize {
+        self.socket
+            .send_limit
+            .map_or(MAX_BATCH_ELEMENTS, |bytes| MAX_BATCH_ELEMENTS.min(bytes / ELEMENT_BYTES))
     }
 
     /// Whether the table that contains the mask has been removed or replaced. This is the cheapest check available.

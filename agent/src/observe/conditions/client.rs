@@ -229,7 +229,9 @@ impl Ipv6Fault {
             ),
             Self::Disabled { interface } => (
                 format!("IPv6 is disabled on {interface}, but the cluster has an IPv6 VIP"),
-                format!("run `sysctl -w net/ipv6/conf/{interface}/disable_ipv6=0`"),
+                format!(
+                    "run `sysctl -w net/ipv6/conf/{interface}/disable_ipv6=0` or boot without `ipv6.disable=1`"
+                ),
             ),
         };
         Text::new(what, format!("{first}, then restore the interface's IPv6 address"))
