@@ -4,7 +4,7 @@
 //! The agent runs this check before it creates anything. Cluster hosts reply with the cluster MAC, so a reply with any
 //! other MAC comes from a foreign machine. While the agent is running, `daemon::probes::answers` sends the probes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -26,6 +26,8 @@ const PROBES: u32 = 2;
 const WAIT: Duration = Duration::from_millis(150);
 /// How long to wait after the first ARP probe, to see whether a host of the cluster replies.
 const FIRST_WAIT: Duration = Duration::from_millis(10);
+/// How long announcements rely on one listing of this host's addresses.
+const ADDRESSES_MAX_AGE: Duration = Duration::from_millis(50);
 /// Maximum number of bytes read from each frame.
 const LENGTH: usize = 2048;
 
@@ -89,14 +91,21 @@ pub async fn announce(wanted: DesiredState, is_repeat: bool) -> Result<()> {
         let frame = |vip: &IpAddr| {
             with_router_flag(announcement(wanted.interface_mac, *vip, wanted.cluster_mac)?, wanted.router)
         };
-        // Many VIPs take many seconds, during which a reload or the teardown may remove them.
-        let is_assigned = |vip: &&IpAddr| addresses::list(None).any(|address| address == **vip);
-        wanted.vips.iter().filter(is_assigned).try_for_each(|vip| {
-            if vip.is_ipv4() {
+        let list = || (addresses::list(None).collect::<BTreeSet<_>>(), Instant::now());
+        let (mut assigned, mut listed_at) = list();
+        for vip in &wanted.vips {
+            if vip.is_ipv4() && assigned.contains(vip) {
                 arp_budget::wait(if is_repeat { arp_budget::REPEATS } else { arp_budget::SERIES });
             }
-            frame(vip).map_or(Ok(()), |frame| socket.send(&frame))
-        })
+            // A reload or the teardown may have removed VIPs during the wait.
+            if listed_at.elapsed() > ADDRESSES_MAX_AGE {
+                (assigned, listed_at) = list();
+            }
+            if let Some(frame) = frame(vip).filter(|_| assigned.contains(vip)) {
+                socket.send(&frame)?;
+            }
+        }
+        Ok(())
     };
     // Run on a blocking thread, because closing a packet socket takes the kernel many milliseconds.
     let announced = tokio::task::spawn_blocking(announce).await;
