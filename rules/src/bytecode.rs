@@ -1,7 +1,7 @@
 //! Lowers rules to the expressions that nf_tables executes, represented as plain data.
 //!
 //! The expressions and registers are the same as those that nft generates for the same text, which a test verifies with
-//! `nft --debug=netlink`. Attribute numbers are those of libnftnl.
+//! `nft --debug=netlink`. The one exception is [`Expr::TimeAtEndOf`]. Attribute numbers are those of libnftnl.
 
 mod expressions;
 mod objects;
@@ -108,11 +108,11 @@ impl Statement {
             }
             Self::Add(set, key) => {
                 key.lower(known, code);
-                code.push(dynset(libc::NFT_DYNSET_OP_ADD, set));
+                code.push(dynset(libc::NFT_DYNSET_OP_ADD, set, key.register()));
             }
             Self::Update(set, key) => {
                 key.lower(known, code);
-                code.push(dynset(libc::NFT_DYNSET_OP_UPDATE, set));
+                code.push(dynset(libc::NFT_DYNSET_OP_UPDATE, set, key.register()));
             }
             Self::UpdateMap(map, key, number, time) => {
                 key.lower(known, code);
@@ -272,6 +272,16 @@ impl Verdict {
 }
 
 impl Expr {
+    /// Returns the register in which the value starts.
+    fn register(self) -> u32 {
+        match self {
+            Self::TimeAtEndOf(bytes) => {
+                next_register(REG, RawField { len: bytes.len - KeyType::Time.len(), ..bytes })
+            }
+            _ => REG,
+        }
+    }
+
     fn lower(self, known: &mut MatchedProtocols, code: &mut Vec<Bytecode>) {
         match self {
             Self::Field(field) => {
@@ -364,6 +374,9 @@ impl Expr {
             Self::Ip6Fragment => {
                 known.require(Dependency::Ethertype(ETH_P_IPV6), code);
                 code.push(fragment_header_present());
+            }
+            Self::TimeAtEndOf(bytes) => {
+                code.extend([meta_into(NFT_META_TIME_NS, self.register()), load(bytes, REG)])
             }
             Self::TimeBits(bits) => {
                 code.push(meta(NFT_META_TIME_NS));

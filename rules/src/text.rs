@@ -343,6 +343,7 @@ impl Expr {
             Self::Ip4Fragment => "ip frag-off & 0x3fff".into(),
             Self::Ip4FragmentOffset => "ip frag-off & 0x1fff".into(),
             Self::Ip6Fragment => "exthdr frag".into(),
+            Self::TimeAtEndOf(_) => "meta time".into(),
             Self::TimeBits(bits) => format!("meta time & {}", time(bits)),
         }
     }

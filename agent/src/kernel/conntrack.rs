@@ -19,8 +19,8 @@ const BOOT_FILE_MAX: u64 = 16 << 20;
 const NEARLY_FULL: u64 = 90;
 const CLEAR_THRESHOLD: u64 = 80;
 
-/// File from which Debian's nftables.service loads its rules.
-const NFTABLES_CONF: &str = "/etc/nftables.conf";
+/// The files from which nftables.service loads its rules, on Debian and on RHEL.
+const BOOT_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
 
 /// Reads the current and maximum number of tracked connections. Returns `None` if the kernel has no conntrack.
 pub fn table() -> Option<Conntrack> {
@@ -43,11 +43,16 @@ pub fn log_tracked_services(followed: &[String]) {
 
 /// Checks the boot file periodically, without blocking the event loop on disk I/O.
 pub async fn watch_boot_file(warnings: Warnings) {
-    let is_saved = || boot_text(Path::new(NFTABLES_CONF)).is_ok_and(|text| contains_our_rules(&text));
-    while let Ok(saved) = tokio::task::spawn_blocking(is_saved).await {
+    while let Ok(saved) = tokio::task::spawn_blocking(|| find_saved_rules(Path::new("/"))).await {
         update_boot_file_warning(saved, &warnings);
         tokio::time::sleep(BOOT_FILE_INTERVAL).await;
     }
+}
+
+/// Returns the first boot file below `root` that contains our rules.
+fn find_saved_rules(root: &Path) -> Option<&'static str> {
+    let text = |file: &str| boot_text(&root.join(file.trim_start_matches('/')));
+    BOOT_FILES.into_iter().find(|file| text(file).is_ok_and(|text| contains_our_rules(&text)))
 }
 
 /// Reads a regular file up to the size limit. Does not block if the path is a FIFO.
@@ -78,9 +83,8 @@ fn contains_our_rules(text: &str) -> bool {
     text.lines().any(|line| line.trim_start().strip_prefix(&table).is_some_and(|rest| !rest.starts_with('_')))
 }
 
-fn update_boot_file_warning(saved: bool, warnings: &Warnings) {
-    warnings
-        .set(&RULES_SAVED_FOR_BOOT, saved.then_some(KernelFault::RulesSavedForBoot { file: NFTABLES_CONF }));
+fn update_boot_file_warning(saved: Option<&'static str>, warnings: &Warnings) {
+    warnings.set(&RULES_SAVED_FOR_BOOT, saved.map(|file| KernelFault::RulesSavedForBoot { file }));
 }
 
 #[cfg(test)]
@@ -119,9 +123,18 @@ mod tests {
     }
 
     #[test]
+    fn finds_rules_saved_on_rhel() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("etc/sysconfig")).unwrap();
+        assert_eq!(find_saved_rules(root.path()), None);
+        fs::write(root.path().join("etc/sysconfig/nftables.conf"), "table netdev onemac {\n}\n").unwrap();
+        assert_eq!(find_saved_rules(root.path()), Some("/etc/sysconfig/nftables.conf"));
+    }
+
+    #[test]
     fn boot_file_advice_lists_all_tables() {
         let warnings = Warnings::default();
-        update_boot_file_warning(true, &warnings);
+        update_boot_file_warning(Some(BOOT_FILES[0]), &warnings);
         let advice = warnings.list().remove(0).advice;
         for table in ["`netdev onemac`", "`inet onemac`", "`arp onemac`"] {
             assert!(advice.contains(table), "{table}: {advice}");

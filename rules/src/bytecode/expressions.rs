@@ -28,9 +28,16 @@ pub(super) fn next_register(register: u32, bytes: RawField) -> u32 {
 }
 
 pub(super) fn meta(key: i32) -> Bytecode {
+    meta_into(key, REG)
+}
+
+pub(super) fn meta_into(key: i32, register: u32) -> Bytecode {
     Bytecode {
         name: c"meta",
-        attributes: vec![(sys::NFTNL_EXPR_META_KEY, U32(key as u32)), (sys::NFTNL_EXPR_META_DREG, U32(REG))],
+        attributes: vec![
+            (sys::NFTNL_EXPR_META_KEY, U32(key as u32)),
+            (sys::NFTNL_EXPR_META_DREG, U32(register)),
+        ],
     }
 }
 
@@ -75,12 +82,12 @@ pub(super) fn lookup(set: &str) -> Bytecode {
     }
 }
 
-/// Applies a dynamic set operation, using the loaded value as the key.
-pub(super) fn dynset(op: i32, set: &str) -> Bytecode {
+/// Applies a dynamic set operation, using the value in `register` as the key.
+pub(super) fn dynset(op: i32, set: &str, register: u32) -> Bytecode {
     Bytecode {
         name: c"dynset",
         attributes: vec![
-            (sys::NFTNL_EXPR_DYNSET_SREG_KEY, U32(REG)),
+            (sys::NFTNL_EXPR_DYNSET_SREG_KEY, U32(register)),
             (sys::NFTNL_EXPR_DYNSET_OP, U32(op as u32)),
             (sys::NFTNL_EXPR_DYNSET_SET_NAME, Text(set.into())),
         ],
@@ -96,7 +103,7 @@ pub(super) fn dynset_with_data(op: i32, map: &str, number: u32, time: Option<Dur
             (sys::NFTNL_EXPR_IMM_DATA, Bytes(number.to_ne_bytes().to_vec())),
         ],
     };
-    let mut code = dynset(op, map);
+    let mut code = dynset(op, map, REG);
     code.attributes.push((sys::NFTNL_EXPR_DYNSET_SREG_DATA, U32(REG_DATA)));
     let time = time.map(|time| (sys::NFTNL_EXPR_DYNSET_TIMEOUT, U64(time.as_millis() as u64)));
     code.attributes.extend(time);

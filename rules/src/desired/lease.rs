@@ -171,10 +171,10 @@ impl Plan<'_> {
 
     /// Returns the rule for the agent's renewal frames, which carry a token and a time and never leave the host.
     pub(super) fn renewal(&self) -> Rule {
-        let (token, quantum) = RENEWAL;
+        let token = RawField { len: 8, ..RENEWAL };
         rule(
             "A lease renewal from the agent, identified by its token. Store its time and drop the frame.",
-            "lease renewal from the agent",
+            "lease renewal from the agent; the time is taken from the frame",
             vec![
                 // The kernel tests the first bit inline, which spares other frames the slower comparison of the token.
                 Statement::Compare(
@@ -183,18 +183,15 @@ impl Plan<'_> {
                     Value::Zero4,
                 ),
                 Statement::Compare(Expr::Raw(token), Op::Eq, Value::Raw(self.wanted.token.0.to_vec())),
-                Statement::Add(LEASE.into(), Expr::Raw(quantum)),
+                Statement::Add(LEASE.into(), Expr::TimeAtEndOf(RENEWAL)),
                 drop(),
             ],
         )
     }
 }
 
-/// Offsets of the token and the time in a renewal frame.
-const RENEWAL: (RawField, RawField) = (
-    RawField { base: Base::Network, offset: 0, len: 8 },
-    RawField { base: Base::Network, offset: 8, len: 8 },
-);
+/// The token and the time in a renewal frame.
+const RENEWAL: RawField = RawField { base: Base::Network, offset: 0, len: 16 };
 
 /// Builds the payload of the renewal frame for this quantum, excluding the Ethernet header.
 pub(crate) fn frame(token: Token, start: u64) -> [u8; 16] {

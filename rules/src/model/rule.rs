@@ -196,6 +196,12 @@ pub enum Expr {
     /// `meta time & mask`: the masked wall-clock time in nanoseconds since 1970. The mask must not include the lowest
     /// nine bits.
     TimeBits(u64),
+    /// The last eight of these bytes, as a time. nft lists it as `meta time`.
+    ///
+    /// nft 1.1 refuses to add raw bytes to a set of times, and with that rule the whole of a saved ruleset, including the
+    /// host's firewall. So the rule loads `meta time` and then overwrites it with a load that starts in an earlier register,
+    /// which nft does not notice. A rule that was loaded from text really uses the current time.
+    TimeAtEndOf(RawField),
 }
 
 /// Bytes of the packet that nft has no name for.

@@ -184,7 +184,9 @@ fn assert_text_matches_netlink(name: &str, wanted: &DesiredState) {
     nft_load(&rules.to_nft(), &[]).unwrap_or_else(|e| panic!("{name}: nft refuses the text: {e}"));
     let by_text = listing();
     let differences = netfilter.verify(&rules).unwrap();
-    assert_eq!(differences, [], "{name}: nft made something else of the text");
+    // nft's syntax cannot express the renewal of the lease.
+    let places: Vec<_> = differences.iter().map(|difference| difference.place.as_str()).collect();
+    assert_eq!(places, ["table netdev onemac, chain egress, rule 1"], "{name}: {differences:#?}");
 
     run("nft", &["flush", "ruleset"]);
     netfilter.install(&rules).unwrap();

@@ -89,3 +89,11 @@ fn nft_listing_round_trips() {
         });
     }
 }
+
+/// From version 1.1 on, nft refuses a file in which a rule adds another type to a set than the set has.
+#[test]
+#[ignore = "needs root"]
+fn lease_renewal_is_listed_with_the_type_of_its_set() {
+    let text = saved(None);
+    assert!(text.contains("typeof meta time") && text.contains("add @lease { meta time }"), "{text}");
+}
