@@ -5,10 +5,13 @@
 //! accept and reset the connections of every other host's clients, and the switch would learn a port for the cluster
 //! MAC from its frames.
 //!
-//! The filters are stateless, so they work even if the agent has hung or crashed. They drop nothing while the rules are
-//! in place, because the rules pass accepted packets to the service interface and rewrite the source address before tc
+//! The filters are stateless, so they work even if the agent has hung or crashed. They drop no VIP traffic while the
+//! rules are in place, because the rules pass accepted packets to the service interface and rewrite the source address before tc
 //! sees a frame. The filters are classic BPF, which requires only `CAP_NET_ADMIN`, and they are removed together with
 //! the interface.
+//!
+//! They also hide the interface from other daemons. Every broadcast and multicast would otherwise arrive a second time on it,
+//! so that a DHCP server replies twice, and Avahi takes its own announcements for a name conflict.
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption};
@@ -31,6 +34,11 @@ const TCA_BPF_OPS: u16 = 5;
 const PASS: u32 = u32::MAX;
 const DROP: u32 = 2;
 const PRIORITY: u32 = 1;
+/// Offsets of the MAC addresses in a frame.
+const DESTINATION: u32 = 0;
+const SOURCE: u32 = 6;
+/// The MAC addresses of 224.0.0.251 and ff02::fb (RFC 6762).
+const MDNS_GROUPS: [MacAddr; 2] = [MacAddr([1, 0, 0x5e, 0, 0, 0xfb]), MacAddr([0x33, 0x33, 0, 0, 0, 0xfb])];
 
 /// State in which [`Links::ensure_fence`] found the filters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,24 +128,34 @@ fn filter(index: u32, hook: u16, program: &[Instruction]) -> RouteNetlinkMessage
     RouteNetlinkMessage::NewTrafficFilter(filter)
 }
 
-/// Builds the filter that drops frames whose source address the rules have not rewritten.
+/// Builds the filter that drops frames whose source address the rules have not rewritten. It also drops multicast DNS,
+/// which would advertise a VIP as the address of this host's name.
 fn egress(mac: MacAddr) -> Vec<Instruction> {
-    [from(mac, DROP).as_slice(), &[end(PASS)]].concat()
+    let [mdns4, mdns6] = MDNS_GROUPS.map(|group| if_mac(DESTINATION, group, DROP));
+    [if_mac(SOURCE, mac, DROP).as_slice(), &mdns4, &mdns6, &[end(PASS)]].concat()
 }
 
-/// Builds the filter that drops client packets. It passes ARP, neighbour discovery and multicast. It also passes
-/// replies to local clients, whose source the rules set to the interface's own address.
+/// Builds the filter that drops client packets. It passes ARP, neighbour discovery, and multicast other than UDP. It also
+/// passes replies to local clients and guests, whose source the rules set to the interface's own address.
 fn ingress(mac: MacAddr) -> Vec<Instruction> {
-    let by_protocol = [
-        load(libc::BPF_H, 12),
-        jump(libc::BPF_JEQ, libc::ETH_P_IP as u32, 0, 2),
-        // First byte of the IPv4 destination.
+    let ipv4 = [
+        // First byte of the destination, then the protocol.
         load(libc::BPF_B, 30),
-        jump(libc::BPF_JGE, 224, 8, 9),
-        jump(libc::BPF_JEQ, libc::ETH_P_IPV6 as u32, 0, 7),
-        // First byte of the IPv6 destination, then the next header and the ICMPv6 type.
+        jump(libc::BPF_JGE, 224, 0, 3),
+        load(libc::BPF_B, 23),
+        jump(libc::BPF_JEQ, libc::IPPROTO_UDP as u32, 1, 0),
+        end(PASS),
+        end(DROP),
+    ];
+    let ipv6 = [
+        // First byte of the destination.
         load(libc::BPF_B, 38),
-        jump(libc::BPF_JEQ, 0xff, 5, 0),
+        jump(libc::BPF_JEQ, 0xff, 0, 3),
+        // Multicast: the next header.
+        load(libc::BPF_B, 20),
+        jump(libc::BPF_JEQ, libc::IPPROTO_UDP as u32, 7, 0),
+        jump(libc::BPF_JEQ, libc::IPPROTO_FRAGMENT as u32, 6, 5),
+        // Unicast: the next header, then the ICMPv6 type.
         load(libc::BPF_B, 20),
         jump(libc::BPF_JEQ, ICMPV6, 0, 4),
         load(libc::BPF_B, 54),
@@ -146,15 +164,22 @@ fn ingress(mac: MacAddr) -> Vec<Instruction> {
         end(PASS),
         end(DROP),
     ];
-    [from(mac, PASS).as_slice(), &by_protocol].concat()
+    let mut program = Vec::from(if_mac(SOURCE, mac, PASS));
+    program.push(load(libc::BPF_H, 12));
+    for (ethertype, block) in [(libc::ETH_P_IP, &ipv4[..]), (libc::ETH_P_IPV6, &ipv6)] {
+        program.push(jump(libc::BPF_JEQ, ethertype as u32, 0, block.len() as u8));
+        program.extend(block);
+    }
+    program.push(end(PASS));
+    program
 }
 
-/// Builds instructions that return `action` for frames with this source address.
-fn from(MacAddr([a, b, c, d, e, f]): MacAddr, action: u32) -> [Instruction; 5] {
+/// Builds instructions that return `action` for frames with this MAC address at `offset`.
+fn if_mac(offset: u32, MacAddr([a, b, c, d, e, f]): MacAddr, action: u32) -> [Instruction; 5] {
     [
-        load(libc::BPF_W, 6),
+        load(libc::BPF_W, offset),
         jump(libc::BPF_JEQ, u32::from_be_bytes([a, b, c, d]), 0, 3),
-        load(libc::BPF_H, 10),
+        load(libc::BPF_H, offset + 4),
         jump(libc::BPF_JEQ, u16::from_be_bytes([e, f]).into(), 0, 1),
         end(action),
     ]
