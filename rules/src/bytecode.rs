@@ -4,6 +4,7 @@
 //! `nft --debug=netlink`. The one exception is [`Expr::TimeAtEndOf`]. Attribute numbers are those of libnftnl.
 
 mod expressions;
+mod fields;
 mod objects;
 
 use std::ffi::CStr;
@@ -53,9 +54,6 @@ const ETH_P_IP: u16 = 0x0800;
 const ETH_P_ARP: u16 = 0x0806;
 const ETH_P_IPV6: u16 = 0x86dd;
 const ARPHRD_ETHER: u16 = 1;
-
-/// Bitmask for conntrack label 110, one of the 128 labels that a connection can have.
-const LOCAL_ORIGIN_LABEL: [u8; 16] = (1u128 << 110).to_ne_bytes();
 
 /// The protocol match that must precede loading a header field.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -152,7 +150,13 @@ impl Statement {
             Self::SetUrgentPointer(value) => {
                 known.require(Dependency::Protocol(None, IPPROTO_TCP), code);
                 code.push(immediate(Bytes(value.to_be_bytes().to_vec())));
-                code.push(store_with_checksum(TCP_URGENT_POINTER, Some(TCP_CHECKSUM_OFFSET)));
+                code.push(store_with_checksum(TCP_URGENT_POINTER, Some(TCP_CHECKSUM_OFFSET), 0));
+            }
+            Self::SetDestination(address) => {
+                let (bytes, needs) = Field::IpDaddr.place();
+                known.require(needs, code);
+                code.push(immediate(Bytes(address.octets().to_vec())));
+                code.push(store_with_checksum(bytes, Some(IP_CHECKSUM_OFFSET), NFT_PAYLOAD_L4CSUM_PSEUDOHDR));
             }
             Self::SetMark(mark) => {
                 code.push(immediate(Bytes(mark.to_ne_bytes().to_vec())));
@@ -201,8 +205,8 @@ impl Statement {
                 code.push(conntrack(libc::NFT_CT_DIRECTION));
                 code.push(compare(Op::Eq, vec![CT_DIRECTION_REPLY]));
             }
-            Self::SetLocalOrigin => {
-                code.push(immediate(Bytes(LOCAL_ORIGIN_LABEL.to_vec())));
+            Self::SetLabel(label) => {
+                code.push(immediate(Bytes(label.mask().to_vec())));
                 code.push(Bytecode {
                     name: c"ct",
                     attributes: vec![
@@ -211,12 +215,16 @@ impl Statement {
                     ],
                 });
             }
-            Self::HasLocalOrigin => {
+            Self::HasLabel(label) => {
                 code.push(conntrack(libc::NFT_CT_LABELS));
-                code.push(mask(REG, &LOCAL_ORIGIN_LABEL));
-                code.push(compare(Op::Ne, vec![0; LOCAL_ORIGIN_LABEL.len()]));
+                code.push(mask(REG, &label.mask()));
+                code.push(compare(Op::Ne, vec![0; label.mask().len()]));
             }
             Self::Translate(address, port) => code.extend(translate(NFT_NAT_DNAT, Some(*address), *port)),
+            Self::KeepDestination(field) => {
+                Expr::Field(*field).lower(known, code);
+                code.push(translate_to_loaded(*field == Field::IpDaddr));
+            }
             Self::TranslatePort(port) => code.extend(translate(NFT_NAT_DNAT, None, Some(*port))),
             Self::TranslateSource(address, port) => {
                 code.extend(translate(NFT_NAT_SNAT, Some(*address), *port));
@@ -356,6 +364,7 @@ impl Expr {
             }
             Self::InputInterface => code.push(meta(libc::NFT_META_IIF)),
             Self::InputName => code.push(meta(libc::NFT_META_IIFNAME)),
+            Self::OutputInterface => code.push(meta(libc::NFT_META_OIF)),
             Self::OutputName => code.push(meta(libc::NFT_META_OIFNAME)),
             Self::Priority => code.push(meta(libc::NFT_META_PRIORITY)),
             Self::ReversePath => code.push(reverse_path_check()),
@@ -391,6 +400,7 @@ pub(crate) const NFT_META_TIME_NS: i32 = 30;
 /// This and the following constants are from linux/netfilter/nf_tables.h.
 const NFT_HASH_JENKINS: u32 = 0;
 const NFT_NG_RANDOM: u32 = 1;
+const NFT_PAYLOAD_L4CSUM_PSEUDOHDR: u32 = 1;
 const NFT_LIMIT_PKTS: u32 = 0;
 const NFT_BITWISE_BOOL: u32 = 0;
 const NFT_FIB_RESULT_OIF: u32 = 1;
@@ -409,6 +419,7 @@ const SPORT: RawField = RawField { base: Base::Transport, offset: 0, len: 2 };
 const DPORT: RawField = RawField { base: Base::Transport, offset: 2, len: 2 };
 const TCP_URGENT_POINTER: RawField = RawField { base: Base::Transport, offset: 18, len: 2 };
 const TCP_CHECKSUM_OFFSET: u32 = 16;
+const IP_CHECKSUM_OFFSET: u32 = 10;
 /// Bits of the TCP flags byte, from linux/tcp.h.
 const TCP_FIN: u8 = 0x01;
 const TCP_SYN: u8 = 0x02;
@@ -474,72 +485,4 @@ impl MatchedProtocols {
 /// Returns the kernel's protocol family number for an ethertype (see linux/netfilter.h).
 fn nfproto(ethertype: u16) -> u8 {
     (if ethertype == ETH_P_IP { libc::NFPROTO_IPV4 } else { libc::NFPROTO_IPV6 }) as u8
-}
-
-impl Field {
-    /// Returns the location of the field and the match that must precede loading it.
-    fn place(self) -> (RawField, Dependency) {
-        use Base::{Link, Network, Transport};
-        let (base, offset, len, needs) = match self {
-            Self::EtherDaddr => (Link, 0, 6, Dependency::Ethernet),
-            Self::EtherSaddr => (Link, 6, 6, Dependency::Ethernet),
-            Self::IpLength => (Network, 2, 2, Dependency::Ethertype(ETH_P_IP)),
-            Self::IpProtocol => (Network, 9, 1, Dependency::Ethertype(ETH_P_IP)),
-            Self::IpSaddr => (Network, 12, 4, Dependency::Ethertype(ETH_P_IP)),
-            Self::IpDaddr => (Network, 16, 4, Dependency::Ethertype(ETH_P_IP)),
-            Self::Ip6Saddr => (Network, 8, 16, Dependency::Ethertype(ETH_P_IPV6)),
-            Self::Ip6Daddr => (Network, 24, 16, Dependency::Ethertype(ETH_P_IPV6)),
-            Self::Ip6Length => (Network, 4, 2, Dependency::Ethertype(ETH_P_IPV6)),
-            Self::Ip6NextHeader => (Network, 6, 1, Dependency::Ethertype(ETH_P_IPV6)),
-            Self::ArpSaddrEther => (Network, 8, 6, Dependency::Ethertype(ETH_P_ARP)),
-            Self::ArpSaddrIp => (Network, 14, 4, Dependency::Ethertype(ETH_P_ARP)),
-            Self::ArpDaddrIp => (Network, 24, 4, Dependency::Ethertype(ETH_P_ARP)),
-            Self::IcmpType => (Transport, 0, 1, Dependency::Protocol(Some(ETH_P_IP), 1)),
-            Self::Icmpv6Type => (Transport, 0, 1, Dependency::Protocol(Some(ETH_P_IPV6), 58)),
-            Self::ThSport => (Transport, 0, 2, Dependency::Nothing),
-            Self::ThDport => (Transport, 2, 2, Dependency::Nothing),
-            Self::TcpSport => (Transport, 0, 2, Dependency::Protocol(None, IPPROTO_TCP)),
-            Self::TcpDport => (Transport, 2, 2, Dependency::Protocol(None, IPPROTO_TCP)),
-            Self::UdpSport => (Transport, 0, 2, Dependency::Protocol(None, IPPROTO_UDP)),
-            Self::UdpDport => (Transport, 2, 2, Dependency::Protocol(None, IPPROTO_UDP)),
-        };
-        (RawField { base, offset, len }, needs)
-    }
-}
-
-impl Base {
-    /// Returns the kernel's number for this payload base.
-    pub(crate) fn number(self) -> u32 {
-        (match self {
-            Self::Link => libc::NFT_PAYLOAD_LL_HEADER,
-            Self::Network => libc::NFT_PAYLOAD_NETWORK_HEADER,
-            Self::Transport => libc::NFT_PAYLOAD_TRANSPORT_HEADER,
-        }) as u32
-    }
-}
-
-impl Value {
-    /// Returns the value's bytes as they appear in a register.
-    fn bytes(&self) -> Vec<u8> {
-        match self {
-            Self::Mac(mac) => mac.0.to_vec(),
-            Self::Ipv4(a) => a.octets().to_vec(),
-            Self::Ipv6(a) => a.octets().to_vec(),
-            Self::Named(number, _) => vec![*number],
-            Self::Named2(number, _) => number.to_be_bytes().to_vec(),
-            Self::Number2(number) => number.to_be_bytes().to_vec(),
-            Self::Number(number) | Self::Named4(number, _) => number.to_ne_bytes().to_vec(),
-            Self::Raw(bytes) => bytes.clone(),
-            Self::Zero => vec![0; 2],
-            Self::Zero4 => vec![0; 4],
-            Self::Missing => vec![0],
-            Self::Exists => 1u32.to_ne_bytes().to_vec(),
-            // Pad with zeros so that longer names with the same prefix do not match.
-            Self::Name(name) => {
-                let mut bytes = name.clone().into_bytes();
-                bytes.resize(libc::IFNAMSIZ, 0);
-                bytes
-            }
-        }
-    }
 }

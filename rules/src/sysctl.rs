@@ -126,19 +126,7 @@ pub fn for_interfaces(
         &[0],
         "the macvlan interface must not answer proxy ARP with the cluster MAC",
     ));
-    table.push(Sysctl {
-        // The kernel only checks the setting of the ingress interface.
-        combined_with: None,
-        ..combined(
-            V4,
-            shared_device,
-            "forwarding",
-            0,
-            &[0],
-            "while the nftables rules are flushed, the host must not forward packets that were flooded to \
-             all hosts",
-        )
-    });
+    table.push(macvlan_forwarding(shared_device, false));
     if has_v4 {
         table.push(combined(
             V4,
@@ -229,6 +217,17 @@ pub fn required_for(what: &DesiredState, takes_v6: bool) -> Vec<Sysctl> {
         );
     }
     table
+}
+
+/// Returns the setting for IPv4 forwarding on a macvlan interface.
+pub fn macvlan_forwarding(device: &str, is_enabled: bool) -> Sysctl {
+    let reason = if is_enabled {
+        "other hosts' replies to containers and VPN clients arrive on the macvlan interface"
+    } else {
+        "while the nftables rules are flushed, the host must not forward packets that were flooded to all hosts"
+    };
+    // The kernel only checks the setting of the ingress interface.
+    Sysctl { path: path(V4, device, "forwarding"), ..single(device, "forwarding", is_enabled.into(), reason) }
 }
 
 /// Returns the setting for each interface of a host whose only global IPv6 addresses are VIPs.

@@ -201,7 +201,8 @@ impl HookPoint {
             Self::Egress(device) => format!("egress device \"{device}\""),
             Self::Prerouting | Self::Dnat => "prerouting".into(),
             Self::Postrouting | Self::Snat => "postrouting".into(),
-            Self::Output | Self::ArpOutput => "output".into(),
+            Self::Forward => "forward".into(),
+            Self::Output | Self::OutputDnat | Self::ArpOutput => "output".into(),
             Self::Input | Self::ArpInput => "input".into(),
         }
     }
@@ -278,8 +279,13 @@ impl Statement {
             Self::CtEstablished => "ct state established,related".into(),
             Self::Assured => "ct status assured".into(),
             Self::CtReply => "ct direction reply".into(),
-            Self::SetLocalOrigin => "ct label set 110".into(),
-            Self::HasLocalOrigin => "ct label 110".into(),
+            Self::SetLabel(label) => format!("ct label set {}", *label as u32),
+            Self::HasLabel(label) => format!("ct label {}", *label as u32),
+            Self::SetDestination(address) => format!("ip daddr set {address}"),
+            Self::KeepDestination(field) => {
+                let family = if *field == Field::IpDaddr { "ip" } else { "ip6" };
+                format!("dnat {family} to {}", field.to_nft())
+            }
             Self::Translated => "ct status dnat".into(),
             Self::Translate(address, port) => format!("dnat {}", nat_target(*address, *port)),
             Self::TranslatePort(port) => format!("dnat to :{port}"),
@@ -331,6 +337,7 @@ impl Expr {
             }
             Self::InputInterface => "iif".into(),
             Self::InputName => "iifname".into(),
+            Self::OutputInterface => "oif".into(),
             Self::OutputName => "oifname".into(),
             Self::Priority => "meta priority".into(),
             Self::ReversePath => "fib saddr . iif oif".into(),

@@ -30,6 +30,7 @@ impl BoundedStream {
         // connection has left in TIME_WAIT.
         if !from.ip().is_unspecified() {
             socket.bind(from).map_err(fail)?;
+            crate::own_address::keep_local(&socket);
         }
         let stream = clock.step("no connection", socket.connect(to)).await?.map_err(fail)?;
         // A socket may connect to itself if the target port is in the ephemeral range and has no listener.

@@ -16,7 +16,7 @@ use tokio::time::sleep_until;
 use crate::bounded::{BoundedStream, Endpoints};
 use crate::clock::Deadline;
 use crate::failure::{excerpt, io_text};
-use crate::own_address::{LOCAL_SOCKET_PRIORITY, own_address};
+use crate::own_address::{keep_local, own_address};
 
 /// Maximum UDP response size that we advertise, in bytes, as recommended by DNS Flag Day 2020.
 const PAYLOAD: u16 = 1232;
@@ -139,9 +139,7 @@ pub(crate) async fn query_udp(
         if socket.local_addr()? == ends.to {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
-        // This fails without the required privilege, in which case another host may respond.
-        let _ =
-            setsockopt(&socket, nix::sys::socket::sockopt::Priority, &LOCAL_SOCKET_PRIORITY.cast_signed());
+        keep_local(&socket);
         enable_icmp_errors(&socket, ends.to)?;
         socket.send_to(&dns_query.bytes, ends.to).await?;
         let mut again = std::pin::pin!(sleep_until(clock.at_fraction(0.5)));

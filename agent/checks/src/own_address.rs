@@ -5,14 +5,22 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::os::fd::AsFd;
 
 use nix::ifaddrs::getifaddrs;
+use nix::sys::socket::{setsockopt, sockopt};
 use onemac_config::is_agent_interface;
 
 /// Priority (`SO_PRIORITY`) of sockets whose packets for a VIP stay on this host, whichever host serves.
 pub const LOCAL_SOCKET_PRIORITY: u32 = u32::from_be_bytes(*b"here");
 /// Group ID that has the same effect for commands. No distribution assigns this ID.
 pub const LOCAL_CHECK_GID: u32 = 61_053;
+
+/// Identifies a socket as that of a health check, so that it reaches the local server even on a standby.
+pub(crate) fn keep_local(socket: &impl AsFd) {
+    // This fails without the required privilege, and the check is then treated like any other local client.
+    let _ = setsockopt(socket, sockopt::Priority, &LOCAL_SOCKET_PRIORITY.cast_signed());
+}
 
 /// Returns the source address that this host uses to reach the clients of a VIP. Returns `None` if that is the VIP
 /// itself, or if the host has no address of that IP version.

@@ -17,6 +17,7 @@ pub(crate) async fn probe(
 ) -> Result<(), String> {
     let exchange = async {
         let socket = UdpSocket::bind(ends.from).await?;
+        crate::own_address::keep_local(&socket);
         // The kernel reports ICMP errors to connected sockets.
         socket.connect(ends.to).await?;
         if socket.local_addr().ok() == Some(ends.to) {

@@ -187,6 +187,8 @@ pub fn state_without_forwarding(config: &ClusterConfig, host: &Host, secrets: &S
         test_clients: Default::default(),
         remote_connections: Default::default(),
         just_moved: false,
+        has_local_dnat: false,
+        is_network_routed: false,
         internal_interfaces: Default::default(),
         gossip: Some(host.gossip),
         probes: Some(Probes { port: probe_port(config), ..Probes::default() }),

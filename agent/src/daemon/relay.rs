@@ -44,6 +44,9 @@ pub struct Relay {
     next_reading: Time,
     /// Since when the network has been dropping the packets that are relayed to this host's slices.
     outage_since: Option<Time>,
+    /// Whether the relay test has found all other hosts behind a router, and what the kernel was last told about that.
+    are_all_routed: bool,
+    is_relaying_off: bool,
     /// Used instead of the other fields in the link modes that flood.
     misdirected: Misdirected,
 }
@@ -74,6 +77,10 @@ impl Relay {
         }
         self.answer(now, context, agent, path);
         self.count_packets(now, &kernel.netfilter);
+        if self.is_relaying_off != self.are_all_routed {
+            self.is_relaying_off = self.are_all_routed;
+            kernel.netfilter.set_network_routed(self.are_all_routed);
+        }
         let fault = ClientFault::TrafficNotMoved { is_relayed: !self.role.is_network_routed };
         context.warnings.set(&TRAFFIC_NOT_MOVED, self.role.has_stale_sender(now).then_some(fault));
     }
@@ -93,6 +100,7 @@ impl Relay {
         }
         let tests = probes.relay_tests();
         self.role.is_network_routed = tests.routed_peers().next().is_some();
+        self.are_all_routed = tests.are_all_routed(now).unwrap_or(self.are_all_routed);
         tests.is_idle = self.role.is_idle(now);
         let paths = BrokenPaths::new(&self.role.receivers, |host, version| tests.outcome(now, host, version));
         scanner.set_stranded_vips(paths.stranded_vips());

@@ -216,6 +216,7 @@ impl Site<'_> {
             }
         }
         firewall::check(report, self, service, links, firewall::Ports::All).await;
+        super::guests::check(report, self, service, links).await;
     }
 
     fn report_default_routes(&self, report: &mut Report, found: PerVersion<bool>) {

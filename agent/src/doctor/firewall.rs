@@ -243,7 +243,7 @@ fn reply_packets(
 /// conntrack. Those packets are not translated and are delivered to the host itself.
 fn check_published(report: &mut Report, site: &Site<'_>, interface: &(u32, String), firewall: &Firewall) {
     let config = site.config;
-    let (mut named, mut others, mut single) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let (mut named, mut others) = (BTreeSet::new(), BTreeSet::new());
     // Cache the result per service, since there are few services but possibly thousands of ports.
     let mut tracked: BTreeMap<(&str, u8), bool> = BTreeMap::new();
     let ports: Vec<u16> = firewall.translated_ports().into_iter().collect();
@@ -256,8 +256,7 @@ fn check_published(report: &mut Report, site: &Site<'_>, interface: &(u32, Strin
             let is_tracked = tracked
                 .entry((name, protocol.number()))
                 .or_insert_with(|| is_tracked(config, name, protocol));
-            let is_single = service.is_some_and(|service| service.mode == Mode::Single);
-            if *is_tracked && !is_single || !service.is_none_or(|s| uses_input_chain(s, &site.host.name)) {
+            if *is_tracked || !service.is_none_or(|s| uses_input_chain(s, &site.host.name)) {
                 continue;
             }
             let from = Some(if vip.is_ipv4() { CLIENT.0.into() } else { CLIENT.1.into() });
@@ -265,11 +264,7 @@ fn check_published(report: &mut Report, site: &Site<'_>, interface: &(u32, Strin
             let packet = Packet { is_reply: false, interface, from, to: vip, protocol, port, tracked: true };
             if firewall.translates(&packet) {
                 let is_named = service.is_some_and(|service| !service.ports.is_empty());
-                let ports = match (*is_tracked, is_named) {
-                    (true, _) => &mut single,
-                    (false, true) => &mut named,
-                    (false, false) => &mut others,
-                };
+                let ports = if is_named { &mut named } else { &mut others };
                 ports.insert(format!("{port}/{}", protocol.name()));
             }
         }
@@ -278,13 +273,6 @@ fn check_published(report: &mut Report, site: &Site<'_>, interface: &(u32, Strin
     let why = "these packets are untracked, so the DNAT rule does not apply to them";
     if !named.is_empty() {
         report.firewall_fault(FirewallFault::PublishedPortsUntracked { ports: Vec::from_iter(named) }, why);
-    }
-    if !single.is_empty() && site.agent.is_none() {
-        report.note(
-            format!("programs on a standby that connect to the VIP's published port {} reach the standby's own container", list(single)),
-            "every host has the VIP, so the container runtime's DNAT rule for local programs matches it",
-            "if such programs must reach the active host, add the nftables table from docs/reference/applications.md#published-ports",
-        );
     }
     if !others.is_empty() {
         report.note(

@@ -9,6 +9,7 @@ mod config;
 mod dnsmasq;
 mod files;
 mod firewall;
+mod guests;
 mod keepalived;
 mod listeners;
 mod machine;

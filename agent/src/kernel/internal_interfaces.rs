@@ -29,6 +29,7 @@ use super::link::{self, Interface};
 use super::netfilter::Netfilter;
 use super::return_path::ReturnPath;
 use super::reverse_path::{self, ReturnRoute, ReversePath};
+use super::routes;
 use super::rtnl::{self, attribute};
 use crate::config::instance::names;
 use crate::observe::conditions::KernelFault;
@@ -63,10 +64,12 @@ pub struct ExternalNetwork {
 #[derive(Clone, Debug, Default)]
 struct NetworkSnapshot {
     devices: Vec<Interface>,
-    /// Directly connected networks, each with its interface index.
+    /// Networks that are directly connected or behind an IP tunnel, each with its interface index.
     on_link: Vec<(u32, IpNet)>,
-    /// Interfaces that have a default route or a route through a gateway.
+    /// Interfaces that have a default route or, unless they are IP tunnels, a route through a gateway.
     uplinks: BTreeSet<u32>,
+    /// The interfaces for which [`is_ip_tunnel`] holds.
+    ip_tunnels: BTreeSet<u32>,
     /// Interfaces used by the default routes, per IP version.
     default: PerVersion<BTreeSet<u32>>,
     /// Interfaces that have an IPv6 link-local address.
@@ -228,6 +231,16 @@ async fn drain_during<T>(news: &mut (impl Stream + Unpin), wait: impl Future<Out
     }
 }
 
+/// Whether an interface is a VPN without Ethernet frames. It delivers each packet to one machine, so a gateway on it means
+/// nothing. OpenVPN's default topology routes its clients through one.
+fn is_ip_tunnel(device: &Interface) -> bool {
+    match &device.kind {
+        Some(InfoKind::Tun) => device.mac.is_none(),
+        Some(kind) => ["wireguard", "ovpn", "ovpn-dco"].contains(&kind.to_string().as_str()),
+        None => false,
+    }
+}
+
 fn classify(facts: &NetworkSnapshot, outside: &ExternalNetwork) -> BTreeSet<u32> {
     let of = |index: u32| facts.on_link.iter().filter(move |(i, _)| *i == index).map(|(_, net)| net);
     let service: Vec<&IpNet> = of(outside.service).collect();
@@ -237,14 +250,14 @@ fn classify(facts: &NetworkSnapshot, outside: &ExternalNetwork) -> BTreeSet<u32>
             && !outside.vips.iter().chain(&outside.hosts).any(|a| net.contains(a))
     };
     let leads_nowhere_else = |device: &Interface| match device.kind {
-        Some(InfoKind::Veth | InfoKind::Tun | InfoKind::Wireguard) => true,
+        Some(InfoKind::Veth | InfoKind::Tun) => true,
         // A bridge port that is a NIC or a tunnel leads to other machines.
         Some(InfoKind::Bridge) => facts
             .devices
             .iter()
             .filter(|port| port.master == Some(device.index))
             .all(|port| matches!(port.kind, Some(InfoKind::Veth | InfoKind::Tun))),
-        _ => false,
+        _ => is_ip_tunnel(device),
     };
     facts
         .devices
@@ -263,6 +276,7 @@ fn classify(facts: &NetworkSnapshot, outside: &ExternalNetwork) -> BTreeSet<u32>
 async fn read_snapshot(handle: &Handle) -> Result<NetworkSnapshot> {
     let mut facts =
         NetworkSnapshot { devices: link::list_interfaces(handle).await?, ..NetworkSnapshot::default() };
+    facts.ip_tunnels = facts.devices.iter().filter(|it| is_ip_tunnel(it)).map(|it| it.index).collect();
     let others = facts.devices.iter().filter(|made| names().belongs_to_other_instance(&made.name));
     facts.used_by_other_instances = others.filter_map(|made| made.macvlan_on).collect();
     let addresses: Vec<AddressMessage> =
@@ -286,7 +300,7 @@ async fn read_snapshot(handle: &Handle) -> Result<NetworkSnapshot> {
     let is_link_local = |net: &IpNet| matches!(net, IpNet::V6(v6) if v6.addr().is_unicast_link_local());
     facts.link_local =
         facts.on_link.iter().filter(|(_, net)| is_link_local(net)).map(|(index, _)| *index).collect();
-    facts.on_link.retain(|(_, net)| !is_link_local(net));
+    facts.on_link.retain(|(index, net)| !is_link_local(net) && *net != routes::placeholders(*index));
     Ok(facts)
 }
 
@@ -304,9 +318,10 @@ fn record_route(route: &RouteMessage, facts: &mut NetworkSnapshot) {
     let hops = attribute!(route.attributes, RouteAttribute::MultiPath).map_or(&[][..], Vec::as_slice);
     let oif = attribute!(route.attributes, RouteAttribute::Oif).copied().into_iter();
     let oif: Vec<u32> = oif.chain(hops.iter().map(|hop| hop.interface_index)).collect();
-    let through_gateway = route.header.destination_prefix_length == 0
-        || rtnl::has_gateway(&route.attributes)
-        || hops.iter().any(|hop| rtnl::has_gateway(&hop.attributes));
+    let has_gateway =
+        rtnl::has_gateway(&route.attributes) || hops.iter().any(|hop| rtnl::has_gateway(&hop.attributes));
+    let is_uplink = route.header.destination_prefix_length == 0
+        || has_gateway && !oif.iter().all(|index| facts.ip_tunnels.contains(index));
     facts
         .gateways
         .extend(hops.iter().filter_map(|hop| Some((hop.interface_index, gateway(&hop.attributes)?))));
@@ -321,7 +336,7 @@ fn record_route(route: &RouteMessage, facts: &mut NetworkSnapshot) {
             _ => {}
         }
     }
-    if through_gateway {
+    if is_uplink {
         facts.uplinks.extend(oif);
     } else if let Some(net) =
         rtnl::destination(route).and_then(|a| IpNet::new(a, route.header.destination_prefix_length).ok())
@@ -407,6 +422,27 @@ mod tests {
         let mut part = veth(&["172.17.0.1/16"]);
         part.devices[2].master = Some(9);
         assert!(!is_inside(&part), "a part of another device");
+    }
+
+    #[test]
+    fn gateway_does_not_make_an_ip_tunnel_an_uplink() {
+        let is_inside_with = |mac, network: &str| {
+            let mut facts = facts(Some(InfoKind::Tun), &["10.8.0.2/32"]);
+            facts.devices[2].mac = mac;
+            facts.ip_tunnels.extend(is_ip_tunnel(&facts.devices[2]).then_some(OTHER));
+            let network: ipnet::Ipv4Net = network.parse().unwrap();
+            let route = RouteMessageBuilder::<Ipv4Addr>::new()
+                .destination_prefix(network.addr(), network.prefix_len())
+                .gateway(Ipv4Addr::new(10, 8, 0, 2))
+                .output_interface(OTHER);
+            record_route(&route.build(), &mut facts);
+            is_inside(&facts)
+        };
+        assert!(is_inside_with(None, "10.8.0.0/24"));
+        assert!(!is_inside_with(Some([2; 6].into()), "10.8.0.0/24"), "a tap interface");
+        for network in ["0.0.0.0/0", "128.0.0.0/1", "10.77.0.0/24"] {
+            assert!(!is_inside_with(None, network), "{network} contains another host");
+        }
     }
 
     #[test]

@@ -523,7 +523,7 @@ impl Links {
         self.dump_lock.lock().await
     }
 
-    pub(super) async fn all(&self) -> Result<Vec<Interface>> {
+    pub async fn all(&self) -> Result<Vec<Interface>> {
         let _alone = self.lock_for_dump().await;
         list_interfaces(&self.handle()).await
     }

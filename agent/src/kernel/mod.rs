@@ -14,6 +14,7 @@ pub mod ethtool;
 mod fence;
 pub mod frame_watch;
 mod gate;
+mod guest_forwarding;
 mod guests;
 mod host_addresses;
 pub mod interface_modes;
@@ -359,6 +360,7 @@ impl Kernel {
         // Remove the routes before the interface and its rules, because a local route alone would make the host accept
         // packets for the VIP.
         let routes = self.links.set_routes(&BTreeSet::new()).await;
+        self.links.remove_vip_neighbours().await;
         let gateway = self.links.remove(&names().gateway).await;
         let device = gateway.and(self.links.remove(&names().vip_interface).await).map(drop);
         // The rules that mask the cluster MAC must remain for as long as the interface exists.
@@ -404,6 +406,7 @@ pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
         }
     }
     links.set_routes(&BTreeSet::new()).await?;
+    links.remove_vip_neighbours().await;
     links.remove(&names().gateway).await?;
     let device = links.remove(&names().vip_interface).await?;
     links.remove_legacy_routing(false).await?;

@@ -6,6 +6,7 @@
 
 mod inheritance;
 mod lease;
+mod local_dnat;
 mod misdirected;
 mod thread_state;
 mod watch;
@@ -67,6 +68,8 @@ pub struct RulesState {
     pub repairs: u64,
     /// Destinations of recent packets that only a router would have accepted.
     pub not_routed: Vec<IpAddr>,
+    /// Whether the host has internal interfaces.
+    pub has_guests: bool,
 }
 
 /// How far delivery probes have travelled through the ruleset.
@@ -90,7 +93,7 @@ pub struct Committed {
 pub struct Shared {
     pub gate: Gate,
     pub warnings: Warnings,
-    /// Notified when the rules are installed, lost or repaired.
+    /// Notified when the rules are installed, lost or repaired, and when the internal interfaces change.
     pub state_changed: Arc<Notify>,
     /// Whether a check is queued because another process committed a change.
     pub check_queued: Arc<AtomicBool>,
@@ -115,6 +118,8 @@ enum Request {
     RelayingHosts(BTreeSet<MacAddr>),
     /// Replace the routes of relay mode.
     Routes(Routes),
+    /// Set whether the network is routed.
+    NetworkRouted(bool),
     /// Read the number of packets that other machines have sent for relaying, replying with `None` on failure.
     PacketsToRelay { done: oneshot::Sender<Option<u64>> },
     /// Read the delivery probe counters, replying with `None` on failure. If `trace` is set, also start counting probes
@@ -210,6 +215,11 @@ impl Netfilter {
     /// Replaces the routes of relay mode.
     pub fn set_routes(&self, routes: Routes) {
         let _ = self.requests.send(Request::Routes(routes));
+    }
+
+    /// Stops or resumes relaying (see [`DesiredState::is_network_routed`]).
+    pub fn set_network_routed(&self, is_routed: bool) {
+        let _ = self.requests.send(Request::NetworkRouted(is_routed));
     }
 
     /// Requests the number of packets that other machines have sent to this host for relaying.

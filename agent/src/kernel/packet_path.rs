@@ -20,6 +20,7 @@ use onemac_rules::{
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
+use super::guest_forwarding::GuestForwarding;
 use super::host_addresses::{self, HostAddress};
 use super::interference::Interference;
 use super::link::{Events, Interface, Links, ServiceInterface};
@@ -62,6 +63,7 @@ pub(super) struct PacketPath {
     rule_repairs: u64,
     interference: Interference,
     membership: Membership,
+    guests: GuestForwarding,
     settings: SysctlCache,
     /// The routes that were last installed.
     routes: Option<BTreeSet<Route>>,
@@ -104,6 +106,7 @@ pub struct PathState {
 impl PacketPath {
     pub fn new(wanted: DesiredState, configured_name: String, service: ServiceInterface) -> Self {
         PacketPath {
+            guests: GuestForwarding::new(&wanted),
             wanted,
             configured_name,
             service,
@@ -173,6 +176,7 @@ impl Kernel {
         } else if !std::mem::take(&mut path.replaced) {
             let rules = self.netfilter.check().await?;
             path.rule_repairs = rules.repairs;
+            path.guests.has_guests = rules.has_guests;
             not_routed::update_warning(&rules.not_routed, &own, service.index, &self.warnings);
             if let Some(why) = rules.refused {
                 return Err(failed!("the nftables rules are not installed: {why}"));
@@ -207,7 +211,8 @@ impl Kernel {
                 self.links.set_mtu_and_enable_arp(name, device.index, *mtu).await?;
             }
         }
-        let (of_shared, mut of_service) = settings(&path.wanted, takes_v6);
+        let (mut of_shared, mut of_service) = settings(&path.wanted, takes_v6);
+        path.guests.adjust_sysctls(&mut of_shared, &path.wanted, self.gate.is_fenced())?;
         of_service.extend(forwarding(&path.wanted).await?);
         // Reading `addr_gen_mode` can busy-wait for a lock, so its value is taken from the interface's attributes.
         let (modes, others): (Vec<_>, Vec<_>) =
@@ -248,8 +253,12 @@ impl Kernel {
         }
         path.membership.report(&path.wanted, &path.service);
         let sources = host_addresses::sources(&own, path.service.index);
-        let wanted =
+        let mut wanted =
             routes::desired_routes(&all[0].addresses, &path.wanted.prefixes, &sources, &path.service, index);
+        if path.guests.is_needed(&path.wanted) {
+            self.links.refresh_vip_neighbours(&path.wanted).await;
+            wanted.insert(routes::for_guests(path.service.index));
+        }
         self.ensure_routes(&mut path.routes, wanted).await;
         Ok(repairs)
     }

@@ -15,7 +15,7 @@ use netlink_packet_route::route::{
     RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
 use nix::errno::Errno;
-use onemac_rules::{CHECKS_GROUP, LOCAL_PRIORITY};
+use onemac_rules::{CHECKS_GROUP, LOCAL_PRIORITY, placeholder_network};
 use rtnetlink::packet_core::NLM_F_CREATE;
 
 use super::Kernel;
@@ -80,6 +80,24 @@ pub(super) fn desired_routes(
         }
     }
     routes
+}
+
+/// Returns the route that takes the packets of guests to the service interface.
+pub(super) fn for_guests(interface: u32) -> Route {
+    Route {
+        is_local: false,
+        to: placeholders(interface),
+        interface,
+        metric: SUBNET_METRIC,
+        source: None,
+        mtu: None,
+    }
+}
+
+/// Returns the destination of that route.
+pub(super) fn placeholders(interface: u32) -> IpNet {
+    let (address, length) = placeholder_network(interface);
+    IpNet::new_assert(address.into(), length)
 }
 
 /// Returns a request that deletes the preferred local route of a VIP.

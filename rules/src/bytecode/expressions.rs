@@ -146,6 +146,21 @@ pub(super) fn translate(kind: u32, address: Option<IpAddr>, port: Option<u16>) -
     code
 }
 
+/// Applies destination NAT, with the loaded value as the address.
+pub(super) fn translate_to_loaded(is_v4: bool) -> Bytecode {
+    let family = if is_v4 { libc::NFPROTO_IPV4 } else { libc::NFPROTO_IPV6 };
+    Bytecode {
+        name: c"nat",
+        attributes: vec![
+            (sys::NFTNL_EXPR_NAT_TYPE, U32(NFT_NAT_DNAT)),
+            (sys::NFTNL_EXPR_NAT_FAMILY, U32(family as u32)),
+            (sys::NFTNL_EXPR_NAT_REG_ADDR_MIN, U32(REG)),
+            (sys::NFTNL_EXPR_NAT_REG_ADDR_MAX, U32(REG)),
+            (sys::NFTNL_EXPR_NAT_FLAGS, U32(NF_NAT_RANGE_MAP_IPS)),
+        ],
+    }
+}
+
 /// From linux/netfilter/nf_tables.h and nf_nat.h.
 pub(super) const NFT_NAT_SNAT: u32 = 0;
 pub(super) const NFT_NAT_DNAT: u32 = 1;
@@ -248,12 +263,12 @@ pub(super) fn immediate(data: Attribute) -> Bytecode {
 
 /// Writes into the packet without updating any checksum. Link-layer addresses are not covered by one.
 pub(super) fn store(bytes: RawField) -> Bytecode {
-    store_with_checksum(bytes, None)
+    store_with_checksum(bytes, None, 0)
 }
 
 /// Writes a field, and updates the Internet checksum at `checksum_offset` in the same header. The kernel leaves a checksum
 /// alone if the NIC has yet to compute it.
-pub(super) fn store_with_checksum(bytes: RawField, checksum_offset: Option<u32>) -> Bytecode {
+pub(super) fn store_with_checksum(bytes: RawField, checksum_offset: Option<u32>, flags: u32) -> Bytecode {
     Bytecode {
         name: c"payload",
         attributes: vec![
@@ -263,7 +278,7 @@ pub(super) fn store_with_checksum(bytes: RawField, checksum_offset: Option<u32>)
             (sys::NFTNL_EXPR_PAYLOAD_LEN, U32(bytes.len)),
             (sys::NFTNL_EXPR_PAYLOAD_CSUM_TYPE, U32(checksum_offset.is_some().into())),
             (sys::NFTNL_EXPR_PAYLOAD_CSUM_OFFSET, U32(checksum_offset.unwrap_or(0))),
-            (sys::NFTNL_EXPR_PAYLOAD_FLAGS, U32(0)),
+            (sys::NFTNL_EXPR_PAYLOAD_FLAGS, U32(flags)),
         ],
     }
 }

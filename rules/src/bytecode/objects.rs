@@ -88,7 +88,7 @@ impl HookPoint {
     /// Returns the kernel's chain type for this hook.
     pub(crate) fn kind(&self) -> &'static CStr {
         match self {
-            Self::Dnat | Self::Snat => c"nat",
+            Self::Dnat | Self::OutputDnat | Self::Snat => c"nat",
             _ => c"filter",
         }
     }
@@ -103,7 +103,8 @@ impl Hook {
             HookPoint::Input => libc::NF_INET_LOCAL_IN as u32,
             HookPoint::Prerouting | HookPoint::Dnat => libc::NF_INET_PRE_ROUTING as u32,
             HookPoint::Postrouting | HookPoint::Snat => libc::NF_INET_POST_ROUTING as u32,
-            HookPoint::Output => libc::NF_INET_LOCAL_OUT as u32,
+            HookPoint::Forward => libc::NF_INET_FORWARD as u32,
+            HookPoint::Output | HookPoint::OutputDnat => libc::NF_INET_LOCAL_OUT as u32,
             HookPoint::ArpInput => NF_ARP_IN,
             HookPoint::ArpOutput => NF_ARP_OUT,
         }

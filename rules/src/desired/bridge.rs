@@ -8,7 +8,7 @@
 //! clears the bridge's state, and the frame arrives once more as it would on a plain NIC. Frames that had no early pass skip
 //! the turn, so the sysctl may change at any time.
 
-use super::{Plan, VIPS4, VIPS6, accept, chain, goto, hooked, rule};
+use super::{Plan, VIPS4, VIPS6, accept, chain, goto, hairpin::FROM_CLUSTER, hooked, rule};
 use crate::model::*;
 
 /// Packet priority that tags frames that went through the early pass. The turn through the macvlan interface resets it.
@@ -23,6 +23,11 @@ impl Plan<'_> {
     /// moving slice. The ingress chain removes it.
     fn reentry_mark(&self) -> u32 {
         self.conntrack_check_mark() ^ 1
+    }
+
+    /// Returns the same mark for another host's reply to a guest or a local client.
+    fn reply_mark(&self) -> u32 {
+        self.conntrack_check_mark() ^ 2
     }
 
     /// Builds the inet table's chain for the early pass.
@@ -54,6 +59,18 @@ impl Plan<'_> {
                 ],
             )
         }));
+        if self.forwards_guests() {
+            rules.push(rule(
+                "The bridge would undo the masquerading of a reply to a container, and then refuse to route it.",
+                "",
+                vec![
+                    Statement::In(Expr::Field(Field::IpSaddr), VIPS4.into()),
+                    destination(Op::Eq, self.wanted.interface_mac),
+                    Statement::SetPriority(EARLY_PASS),
+                    Statement::NoTrack,
+                ],
+            ));
+        }
         Some(hooked(
             "bridge_early_pass",
             Hook { place: HookPoint::Prerouting, priority: BEFORE_DEFRAGMENTATION },
@@ -84,6 +101,26 @@ impl Plan<'_> {
                 ],
             ),
         ]
+    }
+
+    /// Returns the rule that loops another host's reply through the macvlan interface.
+    pub(super) fn reenter_reply(&self) -> Option<Rule> {
+        let macvlan = self.wanted.indexes.macvlan_on_bridge.filter(|_| self.forwards_guests())?;
+        let statements = vec![
+            Statement::Compare(Expr::Priority, Op::Eq, Value::Number(EARLY_PASS)),
+            Statement::SetMark(self.reply_mark()),
+            Statement::SetMac(Field::EtherDaddr, self.shared_mac()),
+            Statement::ForwardTo(macvlan),
+        ];
+        Some(rule("Conntrack has yet to see it.", "bridge-nf-call: enter again", statements))
+    }
+
+    /// Returns the ingress rule for such a reply when it comes back.
+    pub(super) fn reply_back_from_reentry(&self) -> Option<Rule> {
+        let is_back = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(self.reply_mark()));
+        let statements =
+            vec![is_back, Statement::SetMark(0), Statement::SetPacketTypeHost, goto(FROM_CLUSTER)];
+        self.reenter_reply().map(|_| rule("The same reply, on its second arrival.", "", statements))
     }
 
     /// Returns the first rules of the ingress chain, which handle frames returning from the macvlan interface.

@@ -52,6 +52,7 @@ impl Plan<'_> {
                 ],
             ));
         }
+        rules.extend(self.relay_guest_packets());
         rules.push(self.mask_rule(
             "Rewrite the source: a frame from the cluster MAC would teach the switch a port for it.",
         ));

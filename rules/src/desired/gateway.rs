@@ -392,7 +392,7 @@ impl Plan<'_> {
         Some(hooked(
             "answers",
             Hook { place: HookPoint::Prerouting, priority: AFTER_CONNTRACK },
-            "what real servers answer must belong to a connection here",
+            "accepts only replies of connections on this host",
             "Directly after conntrack, which has looked up the connection.",
             vec![
                 rule(
@@ -421,7 +421,7 @@ impl Plan<'_> {
             SERVER_ACCESSIBLE,
             KeyType::ProtocolPort,
             keys,
-            "services that real servers may ask for",
+            "services that real servers may use as clients",
             why,
         ))
     }

@@ -1,7 +1,7 @@
 //! The path between a local client and another host of the cluster.
 //!
 //! The kernel routes every packet for a VIP to `lo`, because the VIP is a local address. Packets that `local_clients` has
-//! tagged as [`REMOTE`] are taken off `lo` here and sent to the cluster MAC, like those of any other client. This needs
+//! tagged for another host are taken off `lo` here and sent to the cluster MAC, like those of any other client. This needs
 //! neither routing rules nor firewall marks.
 //!
 //! The replies come from a VIP, which reverse-path checks reject on the service interface. So expected replies are put back on
@@ -16,7 +16,7 @@ use super::{
     fields::{UNFRAGMENTED4, UNFRAGMENTED6},
     forward::{TCP, UDP},
     goto, hooked, jump,
-    local_clients::REMOTE,
+    local_clients::is_remote,
     rule,
 };
 use crate::model::*;
@@ -26,7 +26,7 @@ pub(super) const LOOPBACK: &str = "lo";
 const LOOPBACK_INDEX: u32 = 1;
 
 const TO_CLUSTER: &str = "to_cluster";
-const FROM_CLUSTER: &str = "from_cluster";
+pub(super) const FROM_CLUSTER: &str = "from_cluster";
 const TO_LOOPBACK: &str = "to_loopback";
 /// Set of the source ports that local clients have used to reach other hosts.
 const CLIENT_PORTS: &str = "local_client_ports";
@@ -38,19 +38,25 @@ const CLIENT_PORTS_KEPT: Duration = Duration::from_secs(600);
 const DESTINATION_MAC: RawField = RawField { base: Base::Link, offset: 0, len: 6 };
 const SOURCE_MAC: RawField = RawField { base: Base::Link, offset: 6, len: 6 };
 
+/// Builds a set in which rules record the source ports that expect a reply.
+pub(super) fn port_set(name: &str, comment: &str, why: &str) -> Set {
+    Set {
+        name: name.into(),
+        key: KeyType::ProtocolPort,
+        size: Some(CLIENT_PORTS_MAX),
+        timeout: Timeout::All(CLIENT_PORTS_KEPT),
+        data: None,
+        filled: ElementSource::ByPackets,
+        comment: comment.into(),
+        why: why.into(),
+        elements: Vec::new(),
+    }
+}
+
 impl Plan<'_> {
     pub(super) fn hairpin_set(&self) -> Set {
-        Set {
-            name: CLIENT_PORTS.into(),
-            key: KeyType::ProtocolPort,
-            size: Some(CLIENT_PORTS_MAX),
-            timeout: Timeout::All(CLIENT_PORTS_KEPT),
-            data: None,
-            filled: ElementSource::ByPackets,
-            comment: "source ports of local clients that other hosts serve".into(),
-            why: "Ports on which local clients expect replies from other hosts.".into(),
-            elements: Vec::new(),
-        }
+        let why = "Ports on which local clients expect replies from other hosts.";
+        port_set(CLIENT_PORTS, "source ports of local clients that other hosts serve", why)
     }
 
     /// Returns the ingress rule for packets of one IP version that another host sends from a VIP to this host.
@@ -69,9 +75,8 @@ impl Plan<'_> {
 
     pub(super) fn hairpin_chains(&self) -> Vec<Chain> {
         let divert = self.versions().map(|version| {
-            let is_remote = Statement::Compare(Expr::Priority, Op::Eq, Value::Number(REMOTE));
             let why = "Table inet has decided that another host serves this packet.";
-            rule(why, "", vec![is_remote, version.match_vip(), goto(TO_CLUSTER)])
+            rule(why, "", vec![is_remote(), version.match_vip(), goto(TO_CLUSTER)])
         });
         let to_loopback = vec![
             Statement::SetRaw(DESTINATION_MAC, vec![0; 6]),
@@ -112,21 +117,29 @@ impl Plan<'_> {
             let update = Statement::Update(CLIENT_PORTS.into(), Expr::ProtocolSourcePort);
             rule("Expect a reply.", "", vec![Statement::Compare(Expr::L4Proto, Op::Eq, protocol), update])
         };
+        vec![
+            remember(TCP),
+            remember(UDP),
+            rule("Send it through the service interface.", "", self.send_to_cluster()),
+        ]
+    }
+
+    /// Returns the statements that send an outgoing frame to the host that owns its slice.
+    pub(super) fn send_to_cluster(&self) -> Vec<Statement> {
         // In relay mode, a frame that the macvlan interface sends to itself arrives at this host's ingress chain, which
         // relays it.
         let Indexes { interface, macvlan, .. } = self.wanted.indexes;
-        let send = vec![
+        vec![
             Statement::SetRaw(DESTINATION_MAC, self.wanted.cluster_mac.0.to_vec()),
             Statement::SetRaw(SOURCE_MAC, self.wanted.interface_mac.0.to_vec()),
             Statement::SetPriority(0),
             Statement::Counter,
             Statement::ForwardTo(if self.wanted.is_relay_mode() { macvlan } else { interface }),
-        ];
-        vec![remember(TCP), remember(UDP), rule("Send it through the service interface.", "", send)]
+        ]
     }
 
     fn replies(&self) -> Vec<Rule> {
-        let mut rules = Vec::new();
+        let mut rules = Vec::from_iter(self.reenter_reply());
         for version in self.versions() {
             let (whole, icmp_type, echo_reply) = match version.is_v4 {
                 true => (UNFRAGMENTED4, Field::IcmpType, 0),

@@ -5,8 +5,8 @@
 //! are packet priorities and not marks, so the host's routing, NAT and CONNMARK rules neither see nor change them.
 
 use super::{
-    DesiredState, Plan, Service, SliceState, VIPS4, VIPS6, accept, chain, drop, goto, hairpin::LOOPBACK,
-    hooked, jump, ports::verdicts, rule, sets::fixed,
+    DesiredState, Plan, Service, SliceState, VIPS4, VIPS6, accept, chain, goto, hairpin::LOOPBACK, hooked,
+    ports::verdicts, relay::back, rule, sets::fixed, single_writer::SERVED_WHILE_ALIVE,
 };
 use crate::model::*;
 
@@ -20,13 +20,13 @@ pub const CHECKS_GROUP: u32 = 61_053;
 
 /// After conntrack and before DNAT (linux/netfilter_ipv4.h).
 const MANGLE: i32 = -150;
+/// Just before the DNAT rules of other software.
+const BEFORE_DNAT: i32 = -101;
 const LOCAL_REQUEST: &str = "local_request";
+/// Chain that tags a packet as [`REMOTE`] unless this host serves it, and then returns.
+pub(super) const CHOOSE_HOST: &str = "choose_host";
 /// Chain for packets that are served locally.
 const SERVED_LOCALLY: &str = "answered_here";
-/// Chain for packets to a single-writer service, which are served locally only while the agent is renewing the lease.
-const SERVED_WHILE_ALIVE: &str = "answered_awake";
-/// Set that contains [`LOCAL_PRIORITY`] while the agent renews the lease.
-const AGENT_ALIVE: &str = "agent_alive";
 /// Chain for connections that are opened locally and stay on this host.
 const OPENED_LOCALLY: &str = "begun_here";
 /// Variant for when other hosts serve too. Existing connections to those hosts stay with them.
@@ -39,6 +39,11 @@ const WITHOUT_CONNECTION: [Key; 3] =
 impl Service {
     fn local_map(&self) -> String {
         self.object_name("here")
+    }
+
+    /// Returns the name of the chain that does the job of [`CHOOSE_HOST`] for a service with ports.
+    pub(super) fn local_chain(&self) -> String {
+        self.object_name(LOCAL_REQUEST)
     }
 
     fn local_ports_set(&self) -> String {
@@ -100,7 +105,7 @@ impl Plan<'_> {
                 ));
             }
             let about = (
-                "own programs' packets that stay here; without an element another host answers them",
+                "protocols for which this host serves its local clients; empty while another host does",
                 "Whether this host answers its own programs.",
             );
             sets.push(verdicts(
@@ -110,50 +115,15 @@ impl Plan<'_> {
                 local_verdicts(self.wanted, service),
             ));
         }
-        sets.extend(self.has_single_writer().then(|| Set {
-            name: AGENT_ALIVE.into(),
-            key: KeyType::Priority,
-            size: Some(1),
-            timeout: Timeout::All(self.wanted.longest_lease),
-            data: None,
-            filled: ElementSource::ByPackets,
-            comment: "whether the agent renews the lease".into(),
-            why: "Has an element for as long as the agent renews the lease.".into(),
-            elements: Vec::new(),
-        }));
         sets
     }
 
-    /// Whether any service must never be active on two hosts at once.
-    fn has_single_writer(&self) -> bool {
-        self.all().any(|service| service.cut)
-    }
-
     /// Returns the matches for the packets of a service with ports, one per IP version.
-    fn service_matches(&self, service: &Service) -> Vec<Vec<Statement>> {
+    pub(super) fn service_matches(&self, service: &Service) -> Vec<Vec<Statement>> {
         let is_port = Statement::In(Expr::ProtocolPort, service.local_ports_set());
         let is_port = Some(is_port).filter(|_| !service.matches_all_ports());
         let is_for = [true, false].into_iter().filter_map(|is_ip4| self.match_service_vip(service, is_ip4));
         is_for.map(|is_for| [is_for].into_iter().chain(is_port.clone()).collect()).collect()
-    }
-
-    /// Returns the rules that let this host's containers, matched by `is_own`, reach a local single-writer server only
-    /// while this host is serving.
-    pub(super) fn single_writer_container_rules(&self, is_own: &[Statement]) -> Vec<Rule> {
-        let mut rules = Vec::new();
-        for service in self.by_port().filter(|service| service.cut) {
-            for is_request in self.service_matches(service) {
-                let served = [is_own, &is_request, &[jump(&service.object_name(LOCAL_REQUEST))]].concat();
-                rules.push(rule("As this host's own programs, while it serves.", &service.name, served));
-                let unserved = [is_request, vec![Statement::Counter, drop()]].concat();
-                rules.push(rule(
-                    "The server here would be a second writer.",
-                    "served by another host",
-                    unserved,
-                ));
-            }
-        }
-        rules
     }
 
     pub(super) fn local_client_chains(&self) -> Vec<Chain> {
@@ -175,22 +145,29 @@ impl Plan<'_> {
             hooked(
                 "local_clients",
                 Hook { place: HookPoint::Output, priority: MANGLE },
-                "local clients get the host that serves",
+                "sends local clients to a host that is serving",
                 "Packets that programs on this host send to a VIP.",
                 entry.collect(),
             ),
             chain(
                 LOCAL_REQUEST,
                 "packets from local clients to a VIP",
-                "Which host serves?",
-                self.choose_host(),
+                "Health checks and existing connections stay on this host.",
+                self.local_request_rules(),
+            ),
+            chain(
+                CHOOSE_HOST,
+                "tags the packets that another host serves",
+                "Packets of local clients and guests.",
+                self.choose_host(|_| true),
             ),
         ];
+        chains.extend(self.published_ports_chain());
         chains.extend(self.local_delivery_chains());
         chains.extend(self.by_port().map(|service| {
             let why = "Packets of local clients for one service.";
             chain(
-                &service.object_name(LOCAL_REQUEST),
+                &service.local_chain(),
                 "packets from local clients to one service",
                 why,
                 by_map(service).into(),
@@ -199,61 +176,76 @@ impl Plan<'_> {
         chains
     }
 
-    fn choose_host(&self) -> Vec<Rule> {
-        let is_agent = || Statement::Compare(Expr::Priority, Op::Eq, Value::Number(LOCAL_PRIORITY));
-        let mut rules = Vec::new();
-        if self.has_single_writer() {
-            let why = "The agent sends such a packet with each renewal of the lease.";
-            rules.push(rule(
-                why,
-                "",
-                vec![is_agent(), Statement::Update(AGENT_ALIVE.into(), Expr::Priority)],
-            ));
-        }
-        rules.push(rule("The agent's own health checks.", "health checks", vec![is_agent(), accept()]));
+    fn local_request_rules(&self) -> Vec<Rule> {
+        let mut rules = Vec::from_iter(self.alive_signal_rule());
         for version in self.versions() {
             let (source, vips) =
                 if version.is_v4 { (Field::IpSaddr, VIPS4) } else { (Field::Ip6Saddr, VIPS6) };
             let why = "From a VIP, as most health checks are. Another host's reply could not come back.";
-            rules.push(rule(why, "", vec![Statement::In(Expr::Field(source), vips.into()), accept()]));
-        }
-        let is_check = Statement::Compare(Expr::SocketGroup, Op::Eq, Value::Number(CHECKS_GROUP));
-        rules.push(rule("Commands of exec checks.", "exec checks", vec![is_check, accept()]));
-        if self.tracked {
-            let why = "A connection stays on the host where it began.";
             rules.push(rule(
                 why,
-                "connection opened on this host",
-                vec![Statement::HasLocalOrigin, accept()],
+                "",
+                vec![Statement::In(Expr::Field(source), vips.into()), self.vip_source_verdict()],
             ));
         }
+        rules.extend(
+            health_checks()
+                .map(|is_check| rule("A health check.", "health checks", vec![is_check, accept()])),
+        );
+        if self.tracked {
+            rules.push(rule(
+                "A connection stays on the host where it began.",
+                "connection opened on this host",
+                vec![Statement::HasLabel(Label::ServedHere), accept()],
+            ));
+        }
+        if self.wanted.has_local_dnat {
+            let why = "A connection to a published port on this host cannot move.";
+            rules.push(rule(why, "", vec![Statement::Translated, self.serve_here()]));
+        }
+        rules.push(rule("All other packets go to a host that serves.", "", vec![goto(CHOOSE_HOST)]));
+        rules
+    }
+
+    /// Returns the rules that tag the packets of the selected services if another host serves them.
+    pub(super) fn choose_host(&self, is_selected: impl Fn(&Service) -> bool) -> Vec<Rule> {
+        let mut rules = Vec::new();
         for service in self.by_port() {
-            for is_for in self.service_matches(service) {
-                let statements = [is_for, vec![goto(&service.object_name(LOCAL_REQUEST))]].concat();
+            for mut statements in self.service_matches(service) {
+                statements.push(if is_selected(service) { goto(&service.local_chain()) } else { back() });
                 rules.push(rule("A service, by its ports or its address.", &service.name, statements));
             }
         }
-        rules.extend(by_map(&self.rest));
+        if is_selected(&self.rest) {
+            rules.extend(by_map(&self.rest));
+        }
         rules
+    }
+
+    fn published_ports_chain(&self) -> Option<Chain> {
+        let rules = self.versions().map(|version| {
+            let keep = vec![is_remote(), version.match_vip(), Statement::KeepDestination(version.vips.0)];
+            rule("Only the first translation of a connection counts.", "", keep)
+        });
+        self.wanted.has_local_dnat.then(|| {
+            hooked(
+                "published_ports",
+                Hook { place: HookPoint::OutputDnat, priority: BEFORE_DNAT },
+                "skips this host's published ports while another host is serving",
+                "A container runtime's DNAT rules match every local address, and every host has the VIPs.",
+                rules.collect(),
+            )
+        })
     }
 
     /// Builds the chains that the maps jump to while this host is serving.
     fn local_delivery_chains(&self) -> Vec<Chain> {
-        let stay = vec![rule("The local route delivers it.", "", vec![accept()])];
-        let mut chains = vec![chain(SERVED_LOCALLY, "answered by this host", "This host serves.", stay)];
-        if self.has_single_writer() {
-            let is_alive = vec![
-                Statement::SetPriority(LOCAL_PRIORITY),
-                Statement::In(Expr::Priority, AGENT_ALIVE.into()),
-                accept(),
-            ];
-            let rules = vec![rule("The agent renews the lease.", "", is_alive), remote()];
-            let why = "Without its agent, this host must not become a second writer.";
-            chains.push(chain(SERVED_WHILE_ALIVE, "answered by this host while its agent lives", why, rules));
-        }
+        let stay = vec![rule("The local route delivers it.", "", vec![back()])];
+        let mut chains = vec![chain(SERVED_LOCALLY, "served by this host", "This host serves.", stay)];
         if self.tracked {
-            let begun = vec![rule("Conntrack remembers it.", "", vec![Statement::SetLocalOrigin, accept()])];
-            let elsewhere = vec![Statement::CtEstablished, Statement::SetPriority(REMOTE), accept()];
+            let begun =
+                vec![rule("Conntrack remembers it.", "", vec![Statement::SetLabel(Label::ServedHere)])];
+            let elsewhere = vec![Statement::CtEstablished, Statement::SetPriority(REMOTE), back()];
             let new = vec![
                 rule("Connections with other hosts stay there.", "", elsewhere),
                 rule("All others begin here.", "", vec![goto(OPENED_LOCALLY)]),
@@ -275,7 +267,22 @@ fn by_map(service: &Service) -> [Rule; 2] {
     [rule("The map has the protocols that this host serves.", "", lookup), remote()]
 }
 
-fn remote() -> Rule {
+/// Matches the packets of the agent itself.
+pub(super) fn is_agent() -> Statement {
+    Statement::Compare(Expr::Priority, Op::Eq, Value::Number(LOCAL_PRIORITY))
+}
+
+/// Returns the matches for the agent's own health checks and for the commands of exec checks.
+pub(super) fn health_checks() -> [Statement; 2] {
+    [is_agent(), Statement::Compare(Expr::SocketGroup, Op::Eq, Value::Number(CHECKS_GROUP))]
+}
+
+/// Matches the packets that are tagged for another host.
+pub(super) fn is_remote() -> Statement {
+    Statement::Compare(Expr::Priority, Op::Eq, Value::Number(REMOTE))
+}
+
+pub(super) fn remote() -> Rule {
     rule("Another host serves.", "", vec![Statement::SetPriority(REMOTE)])
 }
 

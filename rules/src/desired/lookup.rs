@@ -42,6 +42,7 @@ impl Plan<'_> {
                     .collect(),
             ));
             rules.push(self.replies_to_local_clients(true));
+            rules.extend(self.reply_back_from_reentry());
             rules.extend(self.for_relaying_router(IP));
             rules.push(rule(
                 "Any other IPv4 packet for this host's own MAC address is the host's own traffic.",

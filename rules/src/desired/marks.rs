@@ -61,7 +61,7 @@ impl Plan<'_> {
             }
         }
         let hook = Hook { place: HookPoint::Input, priority: MANGLE };
-        let comment = "the marks by which IPVS knows services";
+        let comment = "sets the firewall marks of IPVS services";
         let why = "Sets the firewall marks of IPVS virtual services (ipvsadm -f).";
         (!rules.is_empty()).then(|| hooked("marking", hook, comment, why, rules))
     }

@@ -19,6 +19,7 @@ mod egress;
 mod fields;
 mod forward;
 mod gateway;
+mod guests;
 mod hairpin;
 pub(crate) mod lease;
 pub(crate) mod local_clients;
@@ -42,6 +43,7 @@ mod routes;
 mod server_replies;
 mod service;
 mod sets;
+mod single_writer;
 mod slice_state;
 mod subnet_arp;
 mod tracking;
@@ -61,6 +63,7 @@ pub(crate) use self::forward::{
 };
 pub use self::forward::{FORWARD_SLOTS, Forward, Forwarding, RealServer, ServerLocation, ServerTraffic};
 pub use self::gateway::{Gateway, gateway_mac};
+pub use self::guests::placeholder_network;
 pub use self::lease::{Lease, Token};
 pub use self::local_clients::{CHECKS_GROUP, LOCAL_PRIORITY};
 pub(crate) use self::misdirected::{MISDIRECTED, MISDIRECTED_RETENTION, RELAYING_HOSTS};
@@ -80,6 +83,7 @@ pub use self::routes::Route;
 pub use self::service::{Affinity, Service, SliceState};
 pub(crate) use self::service::{RELAYS, SLICES, kind_and_service};
 pub use self::sets::RELAYED_RETENTION;
+pub use self::single_writer::ALIVE_PORT;
 use crate::model::*;
 
 /// Set of the times at which packets are accepted.
@@ -176,9 +180,14 @@ pub struct DesiredState {
     /// Whether slices were moving a moment ago. The chain after conntrack normally exists only while slices are moving,
     /// and this keeps it in place for packets that are still on their way to it.
     pub just_moved: bool,
-    /// Indexes of internal interfaces, which lead only to this host's own containers and similar. Clients on them may
-    /// use the VIPs regardless of their slice.
+    /// Indexes of internal interfaces, which lead only to this host's own containers and similar. Clients on them are
+    /// served like this host's own programs.
     pub internal_interfaces: BTreeSet<u32>,
+    /// Whether other software applies DNAT to this host's own connections, as a container runtime does for published
+    /// ports. The rules that deal with it would otherwise activate NAT and conntrack for every packet.
+    pub has_local_dnat: bool,
+    /// In relay mode, whether the network ignores MAC addresses, and would return a relayed packet to this host.
+    pub is_network_routed: bool,
     /// This host's gossip address and port, which are exempt from connection tracking.
     pub gossip: Option<SocketAddr>,
     /// The delivery probes from other hosts to let through, or `None` if there are no probes.
@@ -413,6 +422,8 @@ mod tests {
             test_clients: BTreeSet::new(),
             remote_connections: BTreeSet::new(),
             just_moved: false,
+            has_local_dnat: false,
+            is_network_routed: false,
             internal_interfaces: BTreeSet::new(),
             gossip: None,
             probes: Some(Probes {

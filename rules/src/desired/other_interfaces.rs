@@ -28,30 +28,31 @@ impl Plan<'_> {
             timeout: Timeout::Never,
             data: None,
             filled: ElementSource::ByCommits,
-            comment: "devices of this host's own containers and the like; the agent keeps it".into(),
+            comment: "interfaces of local containers, VMs and VPN clients".into(),
             why: "Interfaces of local containers, VMs and VPN peers, which cannot reach other hosts \
                  directly."
                 .into(),
             elements: self.internal_interfaces(),
         });
-        sets.extend(self.probe_sets("to the input rules"));
+        sets.extend(self.probe_sets("as far as the input rules"));
         sets.extend(self.untracked_set());
         sets.extend(self.service_vip_sets());
         sets.extend(self.marking_sets());
         sets.extend(self.nat_sets());
         sets.extend(self.untranslated_sets());
         sets.extend(self.local_client_sets());
+        sets.extend(self.single_writer_sets());
         let mut chains = vec![
             hooked(
                 "arrival",
                 Hook { place: HookPoint::Prerouting, priority: RAW },
-                "the shared addresses are served on one device only",
-                "Before conntrack: exempt packets from tracking, and check their input interface.",
-                self.untracked_in().into_iter().chain(self.input_interface_checks()).collect(),
+                "checks the input interface of VIP traffic, and exempts packets from conntrack",
+                "Before conntrack: check the input interface, and exempt packets from tracking.",
+                [self.input_interface_checks(), self.untracked_in()].concat(),
             ),
             chain(
                 OTHER_INTERFACE,
-                "for a shared address, not judged by slice and lease",
+                "VIP traffic that has bypassed the slice and lease checks",
                 "Packets for a VIP that arrive on another interface, where other hosts may receive them \
                  too.",
                 self.other_interface_rules(),
@@ -68,27 +69,30 @@ impl Plan<'_> {
         chains.extend(self.server_originated_chain());
         chains.extend(self.untranslated());
         chains.extend(self.local_client_chains());
+        chains.extend(self.single_writer_chains());
+        chains.extend(self.guest_chains());
         chains.extend(self.early_pass());
         Table {
             family: Family::Inet,
             name: self.wanted.table.into(),
-            comment: "onemac: what comes by other devices, and connections that survive; see docs/ruleset.md"
+            comment: "onemac: other interfaces, local clients and connection tracking; see docs/internals/ruleset.md"
                 .into(),
             sets,
             chains,
         }
     }
 
-    fn macvlan_name(&self) -> Value {
+    pub(super) fn macvlan_name(&self) -> Value {
         Value::Name(self.wanted.macvlan.clone())
     }
 
     fn other_interface_rules(&self) -> Vec<Rule> {
-        let mut rules = vec![rule(
+        let mut rules = [self.tag_guest_packets(), self.untracked_in()].concat();
+        rules.push(rule(
             "Local clients and health checks.",
             "",
             vec![is(Expr::InputName, Value::Name(LOOPBACK.into())), accept()],
-        )];
+        ));
         if !self.vips6.is_empty() {
             rules.extend([ND_SOLICIT, ND_ADVERT].map(|kind| {
                 rule(
@@ -104,16 +108,11 @@ impl Plan<'_> {
         }
         rules.extend(self.on_other_bridge());
         rules.extend(self.server_access_rules());
-        let is_own = [
-            Statement::In(Expr::InputInterface, INTERNAL_INTERFACES.into()),
-            is(Expr::ReversePath, Value::Exists),
-        ];
-        rules.extend(self.single_writer_container_rules(&is_own));
         rules.extend([
             rule(
                 "Local containers, if the reply is routed through the same interface.",
                 "local containers and VMs",
-                is_own.into_iter().chain([accept()]).collect(),
+                from_guest().into_iter().chain([self.serve_here()]).collect(),
             ),
             rule(
                 "Any other interface may lead to a network on which several hosts receive the packet.",
@@ -160,7 +159,8 @@ impl Plan<'_> {
         Some(Table {
             family: Family::Arp,
             name: self.wanted.table.into(),
-            comment: "onemac: one device alone speaks for the shared addresses; see docs/ruleset.md".into(),
+            comment: "onemac: only one interface answers ARP for the VIPs; see docs/internals/ruleset.md"
+                .into(),
             sets: self.vip_set_copies().into_iter().filter(|set| set.name == VIPS4).collect(),
             chains: vec![
                 hooked(
@@ -216,15 +216,20 @@ impl Plan<'_> {
         if !self.vips4.is_empty() {
             let vips = self.vips4.iter().map(|a| Key::Ipv4(*a)).collect();
             let why = "The IPv4 VIPs. Each table needs its own copy of the set.";
-            sets.push(fixed(VIPS4, KeyType::Ipv4, vips, "shared IPv4 addresses", why));
+            sets.push(fixed(VIPS4, KeyType::Ipv4, vips, "IPv4 VIPs", why));
         }
         if !self.vips6.is_empty() {
             let vips = self.vips6.iter().map(|a| Key::Ipv6(*a)).collect();
             let why = "The IPv6 VIPs. Each table needs its own copy of the set.";
-            sets.push(fixed(VIPS6, KeyType::Ipv6, vips, "shared IPv6 addresses", why));
+            sets.push(fixed(VIPS6, KeyType::Ipv6, vips, "IPv6 VIPs", why));
         }
         sets
     }
+}
+
+/// Matches packets from an internal interface through which their source is routed.
+pub(super) fn from_guest() -> [Statement; 2] {
+    [Statement::In(Expr::InputInterface, INTERNAL_INTERFACES.into()), is(Expr::ReversePath, Value::Exists)]
 }
 
 fn is(left: Expr, right: Value) -> Statement {

@@ -252,6 +252,13 @@ impl Plan<'_> {
     /// Returns rules that address the packet to the host in each of `maps` and send it with `how`, and then apply `last`.
     fn send(&self, service: &Service, maps: &[String], how: &Statement, last: &Statement) -> Vec<Rule> {
         let mut rules = Vec::new();
+        if self.wanted.is_network_routed {
+            rules.push(rule(
+                "The network has routed the packet here, and would do so again. Only local clients are relayed.",
+                "routed network",
+                vec![Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST), last.clone()],
+            ));
+        }
         for (matching, client) in self.hash_inputs(service) {
             for map in maps {
                 let send = vec![

@@ -422,8 +422,8 @@ impl Plan<'_> {
         for error in self.icmp_errors() {
             rules.push(rule("ICMP errors about packets from this host.", "", vec![error, stay.clone()]));
         }
-        // In relay mode, every packet is sent to this host's own MAC address.
-        if !self.wanted.is_relay_mode() {
+        // In relay mode, every packet is sent to this host's own MAC address. A routed network would return all of them.
+        if !self.wanted.is_relay_mode() || self.wanted.is_network_routed {
             rules.push(rule(
                 "Never relay a packet twice, because it could loop.",
                 "guard: relayed twice",

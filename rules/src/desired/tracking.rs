@@ -28,7 +28,7 @@ const UNTRACKED: &str = "untracked";
 pub(super) const AFTER_CONNTRACK: i32 = -199;
 pub(super) const RAW: i32 = -300;
 
-const ICMP: Value = Value::Named(1, "icmp");
+pub(super) const ICMP: Value = Value::Named(1, "icmp");
 
 impl Plan<'_> {
     /// Returns [`MARK`], or a mark unique to this instance, because the rules of all agents on a host see every marked
@@ -57,7 +57,7 @@ impl Plan<'_> {
             hooked(
                 "connections",
                 Hook { place: HookPoint::Prerouting, priority: AFTER_CONNTRACK },
-                "what was marked on the way in must be known",
+                "checks the packets that were marked during a handover",
                 "Directly after conntrack, which has looked up the connection.",
                 vec![rule(
                     "Table netdev sets this mark only for slices that are moving.",
@@ -112,10 +112,15 @@ impl Plan<'_> {
             "connection unknown on this host",
             vec![Statement::Counter, drop()],
         ));
-        chain(KNOWN, "only what belongs to a connection here", "Packets of slices that are moving.", known)
+        chain(
+            KNOWN,
+            "accepts only packets of connections on this host",
+            "Packets of slices that are moving.",
+            known,
+        )
     }
 
-    /// Returns the rules at the start of the `arrival` chain, which run before conntrack. A separate chain would be
+    /// Returns the rules that exempt incoming packets from conntrack. A separate chain would be
     /// more expensive.
     pub(super) fn untracked_in(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
@@ -146,7 +151,7 @@ impl Plan<'_> {
             hooked(
                 "untracked_out",
                 Hook { place: HookPoint::Output, priority: RAW },
-                "what conntrack is not to see",
+                "exempts outgoing packets from conntrack",
                 "Exempts outgoing packets from connection tracking.",
                 rules(),
             )

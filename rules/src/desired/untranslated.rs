@@ -76,7 +76,7 @@ impl Plan<'_> {
         let why = "Real servers whose replies IPVS translates.";
         let servers = |name, kind, v4| Set {
             size: Some(SERVERS),
-            ..fixed(name, kind, keys(v4), "real servers that answer to IPVS", why)
+            ..fixed(name, kind, keys(v4), "real servers whose replies IPVS translates", why)
         };
         let from = "The ports from which they reply.";
         let ports =
@@ -125,7 +125,7 @@ impl Plan<'_> {
         Some(hooked(
             "untranslated",
             Hook { place: HookPoint::Postrouting, priority: AFTER_SRCNAT },
-            "no client must see a real server's own address",
+            "drops replies that still have a real server's address",
             "Packets from real servers, after all address translation.",
             self.versions().map(one).collect(),
         ))

@@ -34,6 +34,20 @@ impl Netfilter {
     pub fn firewall(&mut self) -> Result<Firewall, Error> {
         self.read_consistent(firewall).map(|(found, _)| found)
     }
+
+    /// Whether other software has a NAT chain for the connections that this host opens.
+    pub fn has_local_dnat(&mut self) -> Result<bool, Error> {
+        for family in [Family::Ip, Family::Inet, Family::Ip6] {
+            for table in read::tables(&mut self.socket, family)?.iter().filter(|name| !is_agent_table(name)) {
+                let chains = read::chains(&mut self.socket, TableId { family, table })?;
+                let mut hooks = chains.into_iter().filter_map(|chain| chain.hook);
+                if hooks.any(|hook| hook.kind == "nat" && hook.number == libc::NF_INET_LOCAL_OUT as u32) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
 }
 
 fn firewall(socket: &mut Socket) -> Result<Firewall, Error> {

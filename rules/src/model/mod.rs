@@ -311,12 +311,16 @@ pub enum HookPoint {
     Prerouting,
     /// inet: packets for this host, after routing.
     Input,
+    /// inet: packets for other machines, after routing.
+    Forward,
     /// inet: packets that are about to leave, forwarded ones included.
     Postrouting,
     /// inet: locally generated packets.
     Output,
     /// inet: the first packet of each incoming connection, where destination NAT can be applied.
     Dnat,
+    /// inet: the same for connections that this host opens.
+    OutputDnat,
     /// inet: the first packet of each connection just before it leaves, where source NAT can be applied.
     Snat,
     /// arp: incoming packets.

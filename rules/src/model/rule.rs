@@ -41,6 +41,8 @@ pub enum Statement {
     SetMac(Field, MacAddr),
     /// `@base,offset,length set bytes`: writes a field that nft has no name for. No checksum is updated.
     SetRaw(RawField, Vec<u8>),
+    /// `ip daddr set address`: writes the destination and updates the checksums, without NAT.
+    SetDestination(Ipv4Addr),
     /// `tcp urgptr set number`: writes the urgent pointer and updates the TCP checksum.
     SetUrgentPointer(u16),
     /// `field set expr map @map`: looks up the value in the map and writes the resulting address. Evaluation continues
@@ -72,14 +74,16 @@ pub enum Statement {
     Assured,
     /// `ct direction reply`: matches packets from the side that did not open the connection.
     CtReply,
-    /// `ct label set 110`: marks the connection as one that a local process opened to this same host.
-    SetLocalOrigin,
-    /// `ct label 110`: matches packets of a connection that a local process opened to this same host.
-    HasLocalOrigin,
+    /// `ct label set number`: adds a label to the connection.
+    SetLabel(Label),
+    /// `ct label number`: matches packets of a connection that has the label.
+    HasLabel(Label),
     /// `ct status dnat`: matches packets of a connection whose destination was translated.
     Translated,
     /// `dnat to address` or `address:port`: rewrites the destination of the connection's packets. Terminates the rule.
     Translate(IpAddr, Option<u16>),
+    /// `dnat to ip daddr` or `ip6 daddr`: keeps later NAT chains from changing this destination. Terminates the rule.
+    KeepDestination(Field),
     /// `dnat to :port`: rewrites only the destination port. Must follow a protocol match. Terminates the rule.
     TranslatePort(u16),
     /// `snat to address` or `address:port`: rewrites the source of the connection's packets. Terminates the rule.
@@ -120,6 +124,22 @@ impl Statement {
             | Self::DeleteFromMap(set, ..) => Some(set),
             _ => None,
         }
+    }
+}
+
+/// The conntrack labels that the rules use, out of the 128 that a connection can have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Label {
+    /// A local client opened the connection to this same host.
+    ServedHere = 110,
+    /// A guest opened the connection, and it was forwarded to another host.
+    ServedElsewhere = 111,
+}
+
+impl Label {
+    /// Returns the label's bit among those of a connection.
+    pub(crate) fn mask(self) -> [u8; 16] {
+        (1u128 << self as u32).to_ne_bytes()
     }
 }
 
@@ -167,6 +187,8 @@ pub enum Expr {
     InputInterface,
     /// `iifname`: the name of the interface that the packet arrived on.
     InputName,
+    /// `oif`: the index of the interface through which the packet is routed.
+    OutputInterface,
     /// `oifname`: the name of the interface through which the packet is routed.
     OutputName,
     /// `meta priority`: the traffic class. Unlike the mark, it does not affect the routing and NAT rules of other

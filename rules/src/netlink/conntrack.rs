@@ -12,7 +12,7 @@ use std::{
 use nftnl::nftnl_sys::libc;
 
 use super::{Error, error::Object, socket::Socket};
-use crate::Protocol;
+use crate::{Protocol, model::Label};
 
 /// A TCP connection or UDP session from a client to a VIP.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -115,6 +115,7 @@ const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
 const CTA_PROTOINFO: u16 = 4;
 const CTA_TIMESTAMP: u16 = 20;
+const CTA_LABELS: u16 = 22;
 /// Attributes nested inside the ones above.
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
@@ -227,8 +228,13 @@ fn tuple_to_delete(entry: &[u8], vips: &[IpAddr], servers: &[FailedServer]) -> O
     goes.then(|| original.to_vec())
 }
 
-/// Parses a conntrack entry. Returns `None` unless it describes a TCP connection or UDP session.
+/// Parses a conntrack entry. Returns `None` unless it describes a TCP connection or UDP session. A guest's connection
+/// to another host is left out too, because a drain must not wait for it.
 fn connection(attributes: &[u8], now: Duration) -> Option<Connection> {
+    let labels = attribute(attributes, CTA_LABELS).unwrap_or_default();
+    if labels.iter().zip(Label::ServedElsewhere.mask()).any(|(found, bit)| found & bit != 0) {
+        return None;
+    }
     let original = attribute(attributes, CTA_TUPLE_ORIG)?;
     let protocol = attribute(original, CTA_TUPLE_PROTO)?;
     let protocol = match attribute(protocol, CTA_PROTO_NUM)? {

@@ -133,6 +133,8 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
                 table: onemac_rules::TABLE,
                 internal_interfaces,
                 just_moved: seed % 3 == 0,
+                has_local_dnat: seed % 5 < 2,
+                is_network_routed: false,
                 serves_directors: which & 32 == 0,
                 test_clients: remote_connections.iter().take(2).map(|(client, _)| *client).collect(),
                 probes: (which & 8 == 0).then(|| Probes {

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, Plan, addr, query_udp};
+use onemac_test_env::{Host, Lab, Plan, addr, fetch_tcp, query_udp};
 
 use crate::host_setup::routed_container;
 
@@ -187,8 +187,7 @@ fn local_clients_keep_routes_and_reach_single_writer() -> Result<()> {
     let after = rules()?;
     ensure!(before == after, "before:\n{before}\nafter:\n{after}");
 
-    // Containers can reach only the server on their own host. They can reach a database only while that host is the one
-    // serving it.
+    // Without forwarding, containers can reach only the server on their own host, and only while that host is serving.
     let mut containers = Vec::new();
     for host in lab.hosts() {
         let container = routed_container(&lab, host)?;
@@ -216,5 +215,42 @@ fn local_clients_keep_routes_and_reach_single_writer() -> Result<()> {
     ensure!(LocalConnection::open(host, vips[0], SHARED)?.by == writer, "the server beside it still answers");
     by_device.kill()?;
     by_device.wait()?;
+    Ok(())
+}
+
+/// Without an address of its own, a host's programs connect from the VIP, as its health checks do.
+#[test]
+#[ignore = "needs root"]
+fn unplugged_host_without_an_address_is_no_second_writer() -> Result<()> {
+    let mut plan = Plan::hosts(2).lease("3s");
+    plan.config.more = format!(
+        "services:\n  - {{ name: db, ports: [1-65535], protocols: [tcp, udp], mode: single, hosts: [h1, h2], preempt: true, \
+         cut_connections: true, check: [{{ type: tcp, port: {SINGLE} }}, {{ type: udp, port: {SINGLE}, send: '71', reply: any }}] }}\n"
+    );
+    let lab = Lab::build(&plan)?;
+    let _servers = lab.hosts().iter().map(|host| host.start_server(SINGLE)).collect::<Result<Vec<_>>>()?;
+    lab.start_agents()?;
+    let replies = |host: &Host| {
+        let mut count = 0;
+        for vip in [IpAddr::V4(addr::VIP4), IpAddr::V6(addr::VIP6)] {
+            let (to, limit) = ((vip, SINGLE).into(), Duration::from_millis(500));
+            count += usize::from(fetch_tcp(host.netns(), vip, to, 1, limit).is_ok());
+            count += usize::from(query_udp(host.netns(), vip, to, 1, limit).is_ok());
+        }
+        count
+    };
+    lab.wait_until("h1 to serve itself", PATIENCE, || Ok(replies(lab.host(1)) == 4))?;
+    lab.wait_until("the standby's checks to pass", PATIENCE, || {
+        let status = lab.host(2).status()?;
+        Ok(status["services"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(|it| it["name"] == "db" && it["healthy"] == true))
+    })?;
+    lab.host(1).set_cable(false)?;
+    lab.host(1).netns().ip("addr flush dev eth0")?;
+    lab.wait_until("h2 to serve itself", PATIENCE, || Ok(replies(lab.host(2)) == 4))?;
+    ensure!(replies(lab.host(1)) == 0);
     Ok(())
 }

@@ -193,6 +193,16 @@ impl RelayTests {
         self.peers.iter().filter(|(_, peer)| peer.is_routed).map(|(name, _)| name.as_str())
     }
 
+    /// Returns whether all peers have turned out to be behind a router, or `None` while a peer is too new to tell or there
+    /// is none.
+    pub fn are_all_routed(&self, now: Time) -> Option<bool> {
+        if self.peers.values().any(|peer| !peer.is_routed) {
+            return Some(false);
+        }
+        let newest = self.peers.values().map(|peer| peer.since).max()?;
+        (now.since(newest) >= self.interval * ROUNDS_FOR_RESULT).then_some(true)
+    }
+
     /// Records a test packet. All that have arrived must be recorded before the probes that follow them.
     pub fn record_packet(&mut self, host: &str, version: IpVersion, packet: Packet, client_port: u16) {
         if let Some(peer) = self.peers.get_mut(host) {

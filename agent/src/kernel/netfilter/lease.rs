@@ -13,7 +13,7 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 use onemac_core::time::Time;
 use onemac_rules::netlink::{Commits, Error, Netfilter as Rules, Renewed};
-use onemac_rules::{DesiredState, LOCAL_PRIORITY, Lease, Renewal};
+use onemac_rules::{ALIVE_PORT, DesiredState, LOCAL_PRIORITY, Lease, Renewal};
 use parking_lot::Mutex;
 
 use super::watch::queue_check;
@@ -25,9 +25,6 @@ use crate::util::priority;
 
 /// Number of consecutive renewals that need a transaction before the agent warns.
 const COMMITS: u32 = 10;
-
-/// Port of the Discard protocol (RFC 863).
-const DISCARD: u16 = 9;
 
 /// A handle to the lease thread. Clones refer to the same thread.
 #[derive(Clone)]
@@ -244,7 +241,7 @@ impl LeaseThread {
 fn signal_alive(vip: IpAddr) -> io::Result<()> {
     let socket = crate::util::addresses::socket_for(vip)?;
     setsockopt(&socket, sockopt::Priority, &LOCAL_PRIORITY.cast_signed())?;
-    socket.send_to(&[], (vip, DISCARD)).map(drop)
+    socket.send_to(&[], (vip, ALIVE_PORT)).map(drop)
 }
 
 /// Returns the remainder of a lease as both a timeout and a wall-clock deadline, or `None` if it has expired.

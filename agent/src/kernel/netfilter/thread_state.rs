@@ -15,6 +15,7 @@ use tokio::sync::mpsc as async_mpsc;
 
 use super::inheritance::{inherit_routes, inherited, merge_forwards};
 use super::lease::{self, LeaseHandle};
+use super::local_dnat::LocalDnat;
 use super::misdirected::MisdirectedTraffic;
 use super::watch::{Watch, unwatched};
 use super::{Committed, Leftover, Request, Routes, RulesState, Shared, Traces};
@@ -50,6 +51,7 @@ pub(super) struct State {
     misdirected: MisdirectedTraffic,
     shared: Shared,
     sieve: XdpFilter,
+    local_dnat: LocalDnat,
 }
 
 impl State {
@@ -61,6 +63,8 @@ impl State {
         requests: mpsc::Sender<Request>,
     ) -> std::result::Result<(Self, Leftover), Error> {
         let mut rules = Rules::open()?.with_table_name(wanted.table);
+        let mut local_dnat = LocalDnat::default();
+        wanted.has_local_dnat = local_dnat.exists(&mut rules);
         let left = if take_over { rules.read_back()? } else { None };
         let mut leftover = Leftover::default();
         let left_lease = left.as_ref().and_then(|left| left.lease);
@@ -115,6 +119,7 @@ impl State {
             misdirected,
             shared,
             sieve,
+            local_dnat,
         };
         state.await_renewal();
         Ok((state, leftover))
@@ -138,7 +143,11 @@ impl State {
                 }
                 Request::Rebase { wanted, sources, done } => drop(done.send(self.rebase(*wanted, &sources))),
                 Request::InternalInterfaces(devices) => {
-                    self.update_rules(|wanted| wanted.internal_interfaces = devices)
+                    self.update_rules(|wanted| wanted.internal_interfaces = devices);
+                    self.shared.state_changed.notify_one();
+                }
+                Request::NetworkRouted(is_routed) => {
+                    self.update_rules(|wanted| wanted.is_network_routed = is_routed)
                 }
                 // Skip this request if a later one supersedes it. Every real server health check can trigger one.
                 Request::Forward(_) if is_forward_superseded(&queue) => {}
@@ -177,6 +186,7 @@ impl State {
                 Request::Check { done } => {
                     self.shared.check_queued.store(false, Ordering::Release);
                     self.check();
+                    self.check_local_dnat();
                     if let Some(done) = done {
                         self.traced.take_if(|(_, requested_at)| clock::now().since(*requested_at) >= TRACED);
                         self.trace(self.traced.is_some());
@@ -186,6 +196,7 @@ impl State {
                             refused: self.refused.clone(),
                             repairs: self.repairs,
                             not_routed,
+                            has_guests: !self.wanted.internal_interfaces.is_empty(),
                         });
                     }
                 }
@@ -209,6 +220,8 @@ impl State {
         wanted.remote_connections = std::mem::take(&mut self.wanted.remote_connections);
         (wanted.token, wanted.just_moved) = (self.wanted.token, self.wanted.just_moved);
         wanted.internal_interfaces = std::mem::take(&mut self.wanted.internal_interfaces);
+        wanted.has_local_dnat = self.wanted.has_local_dnat;
+        wanted.is_network_routed = self.wanted.is_network_routed;
         // The current forwards have more up-to-date real server state than the configuration.
         wanted.forwards = merge_forwards(std::mem::take(&mut self.wanted.forwards), &wanted.forwards);
         if let Some((new, old)) = wanted.probes.as_mut().zip(self.wanted.probes.take()) {
@@ -379,6 +392,14 @@ impl State {
             // checked again.
             Err(Error::ConcurrentModification { .. }) => {}
             Err(error) => drop(self.repair(&error)),
+        }
+    }
+
+    /// Adds the rules for published ports when they become necessary. They then stay, so that a host with thousands of
+    /// chains is not searched after every change.
+    fn check_local_dnat(&mut self) {
+        if !self.wanted.has_local_dnat && self.local_dnat.exists(&mut self.rules) {
+            self.update_rules(|wanted| wanted.has_local_dnat = true);
         }
     }
 
@@ -606,6 +627,8 @@ mod tests {
             test_clients: Default::default(),
             remote_connections: BTreeSet::new(),
             just_moved: false,
+            has_local_dnat: false,
+            is_network_routed: false,
             internal_interfaces: Default::default(),
             gossip: None,
             probes: None,

@@ -99,6 +99,8 @@ pub fn wanted(vips: &[&str]) -> DesiredState {
         test_clients: BTreeSet::new(),
         remote_connections: BTreeSet::new(),
         just_moved: false,
+        has_local_dnat: false,
+        is_network_routed: false,
         internal_interfaces: Default::default(),
         gossip: Some(SocketAddr::from(([192, 0, 2, 11], 7946))),
         probes: Some(Probes {
@@ -314,6 +316,23 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                 services: vec![catch_all().owning([1, 6, 11])],
                 lease: None,
                 indexes: onemac_rules::Indexes { interface: 2, macvlan_on_bridge: Some(5), macvlan: 5 },
+                ..wanted(&["192.0.2.53", "2001:db8::53"])
+            },
+        ),
+        (
+            "guests",
+            DesiredState {
+                slices: 16,
+                lease: None,
+                internal_interfaces: [1].into(),
+                has_local_dnat: true,
+                is_network_routed: true,
+                indexes: onemac_rules::Indexes { interface: 2, macvlan_on_bridge: Some(5), macvlan: 5 },
+                services: vec![Service {
+                    routes: Some(Default::default()),
+                    cut: true,
+                    ..Service::catch_all("default", false)
+                }],
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),

@@ -130,3 +130,9 @@ fn guest_on_another_bridge_reaches_the_cluster() -> Result<()> {
     let _servers = serve(&lab)?;
     ensure_guest_is_served(&lab, "vms")
 }
+
+#[test]
+#[ignore = "needs root"]
+fn masqueraded_container_reaches_another_host() -> Result<()> {
+    super::containers::ensure_container_follows_a_drain(&bridged(two_host_plan(""), "1")?)
+}

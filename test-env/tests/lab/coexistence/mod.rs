@@ -2,6 +2,8 @@
 
 mod addresses;
 mod bridge;
+mod broadcasts;
+mod containers;
 mod flush;
 mod health_checks;
 mod mixed_host;

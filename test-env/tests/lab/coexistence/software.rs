@@ -1,5 +1,8 @@
 //! Helpers that run third-party software on lab hosts.
 
+use std::io::Write;
+use std::net::{SocketAddr, TcpStream};
+
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::{Host, Lab, Netns, Process, addr};
 
@@ -61,11 +64,34 @@ pub fn wg_quick(lab: &Lab, hosts: &[Host]) -> Result<Vec<Process>> {
     Ok(processes)
 }
 
+/// The address of the container that [`podman`] starts.
+const CONTAINER: [u8; 4] = [10, 88, 0, 2];
+/// The port on which that container takes the requests of [`ask_from_container`].
+const CLIENT_CONTROL: u16 = 9101;
+
+/// Makes the container connect to a port of the IPv4 VIP over `tcp` or `udp`, and returns the name of the host that replies.
+pub fn ask_from_container(host: &Host, protocol: &str, port: u16) -> Result<String> {
+    let mut control =
+        host.netns().within(|| Ok(TcpStream::connect(SocketAddr::from((CONTAINER, CLIENT_CONTROL)))?))?;
+    writeln!(control, "{protocol} {} {port}", addr::VIP4)?;
+    Ok(std::io::read_to_string(control)?)
+}
+
 /// Starts a Podman container that publishes [`PUBLISHED`] and sends the same greeting as a `Server`.
 pub fn podman(lab: &Lab, host: &Host) -> Result<Process> {
     let server = format!(
-        "import socket\nserver = socket.create_server(('', {PUBLISHED}))\n\
-         while True: server.accept()[0].sendall(b'{}\\n')",
+        "import socket, socketserver, threading
+class Client(socketserver.StreamRequestHandler):
+    def handle(self):
+        protocol, address, port = self.rfile.readline().decode().split()
+        with socket.socket(type=socket.SOCK_DGRAM if protocol == 'udp' else socket.SOCK_STREAM) as client:
+            client.settimeout(2)
+            client.connect((address, int(port)))
+            client.send(b'?' if protocol == 'udp' else b'')
+            self.wfile.write(client.recv(100).split()[0])
+threading.Thread(target=socketserver.TCPServer(('', {CLIENT_CONTROL}), Client).serve_forever).start()
+server = socket.create_server(('', {PUBLISHED}))
+while True: server.accept()[0].sendall(b'{}\\n')",
         host.name()
     );
     let script = format!(

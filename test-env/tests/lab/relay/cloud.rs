@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::tcp::ConnectionPool;
-use onemac_test_env::{Host, Lab};
+use onemac_test_env::{Capture, Host, Lab, client_v4, frames};
 
 use super::{VIPS, plan, wait_clean, wait_for_segment_check, wait_reset, wait_warning};
 
@@ -79,9 +79,19 @@ fn floating_address_follows_a_drain_and_a_failure_without_warnings() -> Result<(
 
 #[test]
 #[ignore = "needs root"]
-fn floating_address_on_the_standby_is_reported() -> Result<()> {
+fn floating_address_on_the_standby_is_reported_and_not_relayed() -> Result<()> {
     let lab = start()?;
     lab.router().ip(&format!("route replace {} via {}", VIPS[0], lab.host(2).v4()))?;
     let _clients = super::prober(&lab).watch(super::EVERY)?;
-    wait_warning(&lab, lab.host(1), &["h2: the network routes VIP traffic to this host", "role hook"])
+    wait_warning(&lab, lab.host(1), &["h2: the network routes VIP traffic to this host", "role hook"])?;
+
+    // A real cloud ignores MAC addresses, and would return every relayed packet to the standby.
+    let (capture, clients) = (Capture::start(lab.host(2).netns(), "eth0")?, client_v4(100));
+    let is_request = |data: &[u8]| {
+        frames::addresses(data).is_some_and(|(from, to)| clients.contains(&from) && to == VIPS[0])
+    };
+    let count = |outgoing| capture.count(|frame| frame.outgoing == outgoing && is_request(&frame.data));
+    lab.wait_until("requests to reach the standby", super::PATIENCE, || Ok(count(false) >= 20))?;
+    ensure!(count(true) == 0, "the standby relays");
+    Ok(())
 }

@@ -3,17 +3,16 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use onemac_test_env::{Lab, Plan, addr, fetch_tcp};
 
 use super::{PATIENCE, PORT, wait_for_clients};
 
-const MANUAL: &str = include_str!("../../../../docs/reference/applications.md");
 const INNER_PORT: u16 = 9100;
 
 #[test]
 #[ignore = "needs root"]
-fn documented_table_sends_the_standbys_programs_to_the_active_host() -> Result<()> {
+fn programs_on_the_standby_reach_the_active_host() -> Result<()> {
     let mut plan = Plan::hosts(2).lease("3s");
     plan.config.more = "services:
   - { name: app, ports: [1-65535], protocols: [tcp, udp], mode: single, preempt: true, cut_connections: true, track: always }
@@ -34,26 +33,14 @@ fn documented_table_sends_the_standbys_programs_to_the_active_host() -> Result<(
             INNER_PORT,
         )?);
     }
-    let standby = lab.host(2);
-    let rehearsal =
-        standby.onemac(&["doctor", &standby.config_path().display().to_string(), "--host", "h2"])?;
-    ensure!(
-        rehearsal.code == 0 && rehearsal.stdout.contains("reach the standby's own container"),
-        "{rehearsal:?}"
-    );
-
     lab.start_agents()?;
     lab.wait_settled()?;
     wait_for_clients(&lab, "h1")?;
-    let table =
-        MANUAL.split("```nft\n").nth(1).and_then(|rest| rest.split("```").next()).context("no table")?;
     let vip = SocketAddr::new(addr::VIP4.into(), PORT);
     let server_of = |host: &onemac_test_env::Host| {
         fetch_tcp(host.netns(), host.v4().into(), vip, 1, Duration::from_secs(3))
     };
-    ensure!(server_of(standby)? == "h2");
     for host in lab.hosts() {
-        host.netns().run("nft", &[table])?;
         lab.wait_until("a local program to reach h1", PATIENCE, || Ok(server_of(host)? == "h1"))?;
     }
     Ok(())

@@ -215,6 +215,8 @@ pub fn desired_state(services: Vec<Service>) -> DesiredState {
         test_clients: Default::default(),
         remote_connections: Default::default(),
         just_moved: false,
+        has_local_dnat: false,
+        is_network_routed: false,
         internal_interfaces: Default::default(),
         gossip: None,
         probes: Some(Probes { port: 7946, ..Probes::default() }),

@@ -1,0 +1,27 @@
+//! Detects whether other software applies DNAT to this host's own connections, as container runtimes do.
+
+use onemac_rules::netlink::Netfilter;
+
+/// Lists the tables of iptables-legacy, which nftables does not show.
+const LEGACY_TABLES: &str = "/proc/thread-self/net/ip_tables_names";
+
+#[derive(Default)]
+pub(super) struct LocalDnat {
+    /// The last generation of the ruleset that had no such chain.
+    searched: Option<u32>,
+}
+
+impl LocalDnat {
+    /// Returns whether there is such a NAT chain. After an error, the next call searches again.
+    pub(super) fn exists(&mut self, rules: &mut Netfilter) -> bool {
+        let generation = rules.generation().ok();
+        if generation != self.searched {
+            match rules.has_local_dnat() {
+                Ok(true) => return true,
+                Ok(false) => self.searched = generation,
+                Err(error) => tracing::debug!("{error}"),
+            }
+        }
+        std::fs::read_to_string(LEGACY_TABLES).is_ok_and(|tables| tables.lines().any(|name| name == "nat"))
+    }
+}
