@@ -127,7 +127,7 @@ fn lossy_host_yields_behind_any_router_even_if_it_was_serving_alone() {
 /// Random loss can spare four probes in a row, so no bound holds for every run, and the host may return for a moment.
 #[test]
 #[ignore = "slow; test-env/test --all runs it"]
-fn host_that_loses_most_outgoing_frames_usually_stays_out_after_five_seconds() {
+fn host_that_loses_most_outgoing_frames_usually_stays_out_after_seven_seconds() {
     let into = Impairment::default();
     let is_spared = |world: &World| owned(world)[1..].iter().sum::<u32>() == 16;
     for (hosts, limit) in [(2, 12), (4, 40)] {
@@ -140,7 +140,8 @@ fn host_that_loses_most_outgoing_frames_usually_stays_out_after_five_seconds() {
                 out: Impairment { loss: 700, ..into },
                 ms: FOREVER,
             });
-            advance(&mut world, 5000);
+            // Five seconds to notice and act, and the two that a host waits before it hands over.
+            advance(&mut world, 7000);
             !is_spared(&world) || world.run(world.now + 25_000 * MS, |world| !is_spared(world)).unwrap()
         };
         let seeds: Vec<u64> = (0..400).step_by(2).filter(is_late_or_back).collect();
