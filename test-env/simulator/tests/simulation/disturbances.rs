@@ -2,7 +2,7 @@
 //!
 //! Run them with `--nocapture` to see the measured limits and rates.
 
-use onemac_core::node::Partition;
+use onemac_core::node::{Mutation, Partition};
 use onemac_core::service::Mode;
 use onemac_sim::clock::MS;
 use onemac_sim::config::{Config, Router, RunKind};
@@ -179,24 +179,27 @@ fn loss_that_tcp_survives_rarely_breaks_connections() {
     assert!(broken.len().max(stopped.len()) <= RUNS / 100, "broken: {broken:?}, stopped: {stopped:?}");
 }
 
+/// Returns whether the other hosts keep their leases while the first one receives its frames in bursts.
+fn majority_survives_bursts(config: &Config, burst_ms: u64) -> bool {
+    let mut world = converged_cluster(&Config { seed: burst_ms, frames_every_ms: 0, ..config.clone() });
+    let (before, out) = (incarnations(&world), Impairment::default());
+    world.inject_fault(Fault::Port { host: 0, into: Impairment { burst_ms, ..out }, out, ms: 15_000 });
+    advance(&mut world, 15_000);
+    incarnations(&world)[1..] == before[1..]
+}
+
 #[test]
 fn host_that_receives_in_bursts_costs_a_majority_no_lease() {
-    for (hosts, router) in [(3, Router::Plain), (4, Router::None)] {
-        for burst_ms in (300..=2500).step_by(100) {
-            let quiet =
-                Config { seed: burst_ms, router, frames_every_ms: 0, ..config(hosts, Partition::Serve) };
-            let mut world = converged_cluster(&quiet);
-            let (before, out) = (incarnations(&world), Impairment::default());
-            world.inject_fault(Fault::Port {
-                host: 0,
-                into: Impairment { burst_ms, ..out },
-                out,
-                ms: 15_000,
-            });
-            advance(&mut world, 15_000);
-            assert_eq!(incarnations(&world)[1..], before[1..], "{hosts} hosts, bursts every {burst_ms} ms");
+    let intervals_ms = || (300..=2500).step_by(100);
+    // Without a router, the grades are equal, so the host does not yield.
+    let flat = Config { router: Router::None, ..config(4, Partition::Serve) };
+    for config in [&config(3, Partition::Serve), &flat] {
+        for ms in intervals_ms() {
+            assert!(majority_survives_bursts(config, ms), "{} hosts, bursts every {ms} ms", config.hosts);
         }
     }
+    let rejoins_at_once = flat.with_mutation(Mutation::NoHoldDown);
+    assert!(!intervals_ms().all(|ms| majority_survives_bursts(&rejoins_at_once, ms)));
 }
 
 /// The survivor's promise lasts two and a half heartbeats, and its notice two expiries. Timers may be late by half a heartbeat,
