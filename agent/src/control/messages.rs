@@ -9,7 +9,6 @@ use onemac_core::report::PROTOCOL_VERSION;
 use serde::{Deserialize, Serialize};
 
 pub use onemac_decisions::commands::AdminCommand;
-#[cfg(test)]
 pub use onemac_decisions::message::VERSION;
 pub use onemac_director::command::BackendCommand;
 
