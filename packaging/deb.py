@@ -9,9 +9,8 @@ import pathlib
 import shutil
 import subprocess
 import tempfile
-from typing import Any
-
 import tomllib
+from typing import Any
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 AGENT = ROOT / "agent"

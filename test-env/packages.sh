@@ -117,11 +117,11 @@ veth (CONFIG_VETH)|ip link add v0 type veth peer name v1
 bridges (CONFIG_BRIDGE)|ip link add b0 type bridge
 macvlan (CONFIG_MACVLAN)|ip link add b0 type bridge; ip link add m0 link b0 type macvlan
 nftables for bridges (CONFIG_NF_TABLES_BRIDGE)|nft 'table bridge t { chain c { type filter hook forward priority 0; }; }'
-the egress hook (CONFIG_NETFILTER_EGRESS, Linux 5.16)|nft 'table netdev t { chain c { type filter hook egress device lo priority 0; }; }'
+the egress hook (CONFIG_NETFILTER_EGRESS)|nft 'table netdev t { chain c { type filter hook egress device lo priority 0; }; }'
 rewriting MAC addresses (not possible in a rootless container)|nft 'table netdev t { chain c { ether saddr set 02:00:00:00:00:01; }; }'
 nftables jhash (CONFIG_NFT_HASH)|nft 'table inet t { chain c { meta mark set jhash ip saddr mod 2; }; }'
 nftables numgen (CONFIG_NFT_NUMGEN)|nft 'table inet t { chain c { meta mark set numgen inc mod 2; }; }'
-nftables fwd (CONFIG_NFT_FWD_NETDEV)|nft 'table netdev t { chain c { fwd to lo; }; }'
+fwd on egress (CONFIG_NFT_FWD_NETDEV, Linux 5.17)|nft 'table netdev t { chain c { type filter hook egress device lo priority 0; fwd to lo; }; }'
 nftables dup (CONFIG_NFT_DUP_NETDEV)|nft 'table netdev t { chain c { dup to lo; }; }'
 nftables fib (CONFIG_NFT_FIB_INET)|nft 'table inet t { chain c { fib daddr type local; }; }'
 connection tracking (CONFIG_NFT_CT)|nft 'table inet t { chain c { ct state new; }; }'
@@ -232,7 +232,7 @@ declared_path() {
 BUILD_PACKAGES=(build-essential pkg-config libnftnl-dev libmnl-dev libssl-dev)
 # coreutils: stdbuf, timeout; util-linux: setpriv, chrt; mount: mount, umount; iproute2: ip, bridge, ss.
 LAB_PACKAGES=(coreutils util-linux mount iproute2 nftables knot knot-dnsutils)
-# What any test may run.
+# What any test may run. The default tier gets no others.
 TEST_PACKAGES=(conntrack curl ethtool hostname iptables iputils-ping nginx openssl procps psmisc python3 python3-minimal)
 # The start of a test's name, and the further packages that it needs.
 FURTHER_PACKAGES='
@@ -240,8 +240,7 @@ anycast::                   bird2
 applications::              vsftpd lftp tftpd-hpa tftp-hpa memcached openvpn coturn
 apply::storage::            xfsprogs
 coexistence::addresses::    dnsmasq-base
-coexistence::bridge::       podman crun containernetworking-plugins
-coexistence::health_checks  podman crun containernetworking-plugins
+coexistence::containers::   podman crun containernetworking-plugins
 coexistence::mixed_host::   podman crun containernetworking-plugins ufw wireguard-tools wireguard-go
 coexistence::routing::      wireguard-tools wireguard-go
 connections::               dnsperf
@@ -253,7 +252,7 @@ health::dashboard::         prometheus
 link_modes::                openvswitch-switch openvswitch-common
 migration::                 keepalived ipvsadm
 monitoring::                prometheus
-nameservers::               nsd bind9 bind9-utils pdns-server pdns-backend-bind unbound dnsperf
+nameservers::               nsd bind9 bind9-utils pdns-server pdns-backend-bind unbound dnsmasq-base dnsperf
 progress::                  tmux
 relay::bgp::                bird2
 screenshots::               tmux chromium-headless-shell
