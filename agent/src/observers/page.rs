@@ -169,26 +169,22 @@ fn ring(s: &Status, service: &Service) -> String {
             _ => format!("not served {:.0} %", (all - from) * 100.0 / all),
         });
     }
-    let ports = match &service.ports[..] {
-        [] => String::new(),
-        [first, _, _, ..] => format!(r#"<tspan x="0" dy="15">{}, …</tspan>"#, Text(first)),
-        ports => format!(r#"<tspan x="0" dy="15">{}</tspan>"#, Text(ports.join(", "))),
-    };
+    let ports = Text(join_abbreviated(&service.ports));
     let outage = match from {
-        0.0 => r#"<tspan class="bad" x="0" dy="15">not served</tspan>"#,
-        _ if !has_healthy_host => r#"<tspan class="bad" x="0" dy="15">no healthy host</tspan>"#,
+        0.0 => "not served",
+        _ if !has_healthy_host => "no healthy host",
         _ => "",
     };
     format!(
-        r#"<figure><svg viewBox="-90 -90 180 180" role="img" aria-label="{}: {}">
+        r#"<figure><p><b>{name}</b> {ports}</p>
+<svg viewBox="-90 -90 180 180" role="img" aria-label="{name}: {}">
 <circle class="nobody" r="{BAND}"/>
 <g transform="rotate(-90)">{arcs}</g>
-<text class="service" y="4">{}{ports}{outage}</text>
+<text y="4">{outage}</text>
 </svg><figcaption>{legend}</figcaption></figure>
 "#,
-        Text(&service.name),
         Text(shares.join(", ")),
-        Text(&service.name),
+        name = Text(&service.name),
     )
 }
 
