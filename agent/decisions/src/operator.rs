@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use onemac_core::node::{Input, Node, Sources};
+use onemac_core::node::{Input, Node, Sources, inherits_drain};
 use serde::{Deserialize, Serialize};
 
 use crate::configs::Configs;
@@ -94,10 +94,8 @@ impl PersistentDrain {
     /// Follows a config change, after which the core has the services in `drained` drained. A drain that a new service has inherited
     /// outlasts a reboot if the original did.
     pub(crate) fn follow(&mut self, drained: BTreeSet<String>, sources: &Sources) {
-        let inherits = |name: &String| {
-            sources.get(name).is_some_and(|from| !from.is_empty() && from.is_subset(&self.services))
-        };
-        let stays = |name: &String| self.services.contains(name) || inherits(name);
+        let stays =
+            |name: &String| self.services.contains(name) || inherits_drain(sources, name, &self.services);
         self.services = drained.into_iter().filter(stays).collect();
         if self.is_empty() {
             *self = Self::default();

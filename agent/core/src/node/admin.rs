@@ -29,6 +29,11 @@ pub struct Staged {
 /// Maps each service to the services whose traffic it takes over.
 pub type Sources = BTreeMap<String, BTreeSet<String>>;
 
+/// Returns whether `service` takes over traffic, and all of it from services in `drained`.
+pub fn inherits_drain(sources: &Sources, service: &str, drained: &BTreeSet<String>) -> bool {
+    sources.get(service).is_some_and(|from| !from.is_empty() && from.is_subset(drained))
+}
+
 impl Node {
     /// Drains one service on this host, or all services if `service` is `None`.
     pub(super) fn drain(&mut self, service: Option<String>) {
@@ -161,10 +166,12 @@ impl Node {
         self.connections.follow = staged.follow.clone();
         // A new service starts out drained if all services were drained, or if all services whose traffic it takes over
         // were.
-        let from = |s: &String| staged.sources.get(s).filter(|from| !from.is_empty());
-        let was = |s: &&String| match before.contains(*s) {
-            true => drained.contains(*s),
-            false => all || from(s).is_some_and(|f| f.is_subset(&drained)),
+        let was = |s: &&String| {
+            if before.contains(*s) {
+                drained.contains(*s)
+            } else {
+                all || inherits_drain(&staged.sources, s, &drained)
+            }
         };
         self.drained = staged.cluster.service_names().filter(was).cloned().collect();
         self.health_failures.retain(|s, _| staged.cluster.service(s).is_some());

@@ -60,7 +60,7 @@ use core::time::Duration;
 
 use serde::Serialize;
 
-pub use self::admin::{Sources, Staged};
+pub use self::admin::{Sources, Staged, inherits_drain};
 use self::agreement::Agreement;
 use self::checkpoint::Checkpoints;
 pub use self::checkpoint::{Checkpoint, StartParams};
