@@ -109,10 +109,11 @@ impl Node {
         let others = || self.cluster.hosts.keys().filter(|h| **h != self.me);
         let missing: Vec<String> = others().filter(|h| !self.has_acked(h, since)).cloned().collect();
         // A host that only the staged config lists may have been running with it, and its kernel may still hold a lease.
-        let mut staged = self.staged.iter().flat_map(|staged| staged.cluster.hosts.keys());
-        let is_incomplete = !missing.is_empty() || staged.any(|h| *h != self.me && !self.has_acked(h, since));
-        if is_incomplete && now.since(since) < self.listening_period() {
-            return Some(HoldReason::Listening { missing });
+        let staged = self.staged.iter().flat_map(|staged| staged.cluster.hosts.keys());
+        let added = staged.filter(|h| **h != self.me && !missing.contains(h) && !self.has_acked(h, since));
+        let awaited: Vec<String> = missing.iter().chain(added).cloned().collect();
+        if !awaited.is_empty() && now.since(since) < self.listening_period() {
+            return Some(HoldReason::Listening { missing: awaited });
         }
         if self.is_listening_for_unlisted_hosts(now, since) {
             return Some(HoldReason::Listening { missing });

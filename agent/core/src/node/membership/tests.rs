@@ -43,6 +43,15 @@ fn deliver_report(
     node.handle_report(NOW, ReceivedReport { stamp: report.stamp, report: Arc::new(report), acknowledged });
 }
 
+/// Stages a config that lists only the host `staged`.
+fn stage_another_host(node: &mut Node) {
+    let mut cluster = node.cluster.clone();
+    cluster.config = OTHER;
+    cluster.hosts = [("staged".into(), 1)].into();
+    let follow = ConnectionTracking { drain_timeout: ms(0), ..ConnectionTracking::default() };
+    node.stage(Staged { cluster, follow, sources: Sources::new() });
+}
+
 #[test]
 fn accepts_only_newer_reports_from_configured_hosts() {
     let cases = [
@@ -60,11 +69,7 @@ fn accepts_only_newer_reports_from_configured_hosts() {
     for (name, stamp, is_news) in cases {
         let mut node = host(&["a", "configured"]);
         node.membership.peers.remove("configured");
-        let mut cluster = node.cluster.clone();
-        cluster.config = OTHER;
-        cluster.hosts = [("staged".into(), 1)].into();
-        let follow = ConnectionTracking { drain_timeout: ms(0), ..ConnectionTracking::default() };
-        node.stage(Staged { cluster, follow, sources: Sources::new() });
+        stage_another_host(&mut node);
         peer(&mut node, "a").heard = NOW - ms(100);
         let state = if name == "leaving" { HostState::Leaving } else { HostState::Serving };
         let report = Arc::new(Report::minimal(name.into(), stamp, OUR_CONFIG, state));
@@ -405,6 +410,7 @@ fn hold_reasons_for_joining_host() {
             Some(HoldReason::Version { hosts: names(&["a"]) }),
         ),
         ("one has not answered", 1739, |n| peer(n, "a").acked_seq = None, listening(&["a"])),
+        ("a staged host has not answered", 1739, stage_another_host, listening(&["staged"])),
         ("one does not answer", 1740, |n| peer(n, "a").acked_seq = None, None),
         ("one acks an earlier report", 100, |n| peer(n, "a").basis = Some(NOW - ms(101)), listening(&["a"])),
         ("one acks the first report", 100, |n| peer(n, "a").basis = Some(NOW - ms(100)), None),
