@@ -42,7 +42,7 @@ codes! {
         "onemac's rules were saved in nftables.conf"
         "The boot-time firewall file contains a copy of onemac's tables. They refer to an interface that does not \
          exist at boot, so some kernels reject the whole file and leave the host without a firewall."
-        "Remove onemac's tables from /etc/nftables.conf. The agent installs them itself.";
+        "Remove onemac's tables from the file that the warning names. The agent installs them itself.";
 
     LEASE_RENEWAL_DEGRADED "lease-renewal-degraded" ["renewal"]
         "The fast lease renewal path is not working"
