@@ -504,6 +504,15 @@ impl Host {
     /// # Errors
     /// Returns an error if any component fails to start.
     pub fn power_on(&self) -> Result<()> {
+        self.boot()?;
+        self.start_agent()
+    }
+
+    /// Like [`Self::power_on`], but does not start the agent.
+    ///
+    /// # Errors
+    /// Returns an error if any component fails to start.
+    pub fn boot(&self) -> Result<()> {
         let (had_nameserver, had_responder, had_echo) = {
             let mut programs = self.programs.lock();
             programs.agent = None;
@@ -525,7 +534,7 @@ impl Host {
         if had_echo {
             self.start_echo()?;
         }
-        self.start_agent()
+        Ok(())
     }
 
     /// Removes the host's interface while all processes keep running.

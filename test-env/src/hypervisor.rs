@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fs, thread};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use nix::libc;
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
@@ -27,7 +27,8 @@ const EPOLL_WAIT: libc::c_long = libc::SYS_epoll_wait;
 const EPOLL_WAIT: libc::c_long = libc::SYS_epoll_pwait;
 /// Time for a signal to take effect, and for the frames that the agent sent before it to pass the link.
 const STOP_TIME: Duration = Duration::from_millis(20);
-const STOP_ATTEMPTS: usize = 100;
+/// How often an idle thread checks whether the link still exists.
+const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The number of frames that wait for a paused host. Any further frames are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +47,7 @@ pub struct Hypervisor {
     /// The direction from the host to the switch, and the opposite one.
     directions: [Arc<Direction>; 2],
     to_host: Injector,
+    nic: String,
 }
 
 #[derive(Debug)]
@@ -72,6 +74,9 @@ impl Hypervisor {
             lab.switch().make_strict(lab.hosts())?;
         }
         let (host_side, switch_side) = switch.within(|| Ok((open(&nic)?, open(&uplink)?)))?;
+        for socket in [&host_side, &switch_side] {
+            socket.set_read_timeout(Some(EXIT_CHECK_INTERVAL))?;
+        }
         let sockets = [(host_side.try_clone()?, switch_side.try_clone()?), (switch_side, host_side)];
         let directions = sockets.map(|(input, output)| {
             let direction = Arc::new(Direction { output, held: Mutex::default() });
@@ -79,29 +84,28 @@ impl Hypervisor {
             thread::spawn(move || forward(&input, &weak));
             direction
         });
-        Ok(Self { directions, to_host: Injector::open(switch, &nic)? })
+        Ok(Self { directions, to_host: Injector::open(switch, &nic)?, nic })
     }
 
-    /// Stops the host's agent and its link, at a moment when the agent is idle. A report that it is just sending would arrive after
-    /// the pause and can cost a peer its lease, as docs/internals/safety.md explains.
+    /// Returns the interface in the switch's namespace that gives the host its carrier.
+    #[must_use]
+    pub fn nic(&self) -> &str {
+        &self.nic
+    }
+
+    /// Stops the host's agent, whatever it is doing, and its link. Returns whether the agent was idle. If not, a report that it was
+    /// just sending may arrive after the pause and cost a peer its lease, as docs/internals/safety.md explains.
     ///
     /// # Errors
-    /// Returns an error if the host has no agent, or if the agent is never idle.
-    pub fn pause(&self, host: &Host, queue: Queue) -> Result<()> {
+    /// Returns an error if the host has no agent.
+    pub fn pause(&self, host: &Host, queue: Queue) -> Result<bool> {
         let pid = host.agent_pid().with_context(|| format!("{} has no agent", host.name()))?;
-        for _ in 0..STOP_ATTEMPTS {
-            host.signal_agent(Signal::SIGSTOP)?;
-            thread::sleep(STOP_TIME);
-            // The first word is the number of the system call in which the event loop's thread has stopped.
-            let state = fs::read_to_string(format!("/proc/{pid}/syscall"))?;
-            if state.split(' ').next().and_then(|number| number.parse().ok()) == Some(EPOLL_WAIT) {
-                self.hold(queue);
-                return Ok(());
-            }
-            host.signal_agent(Signal::SIGCONT)?;
-            thread::sleep(STOP_TIME);
-        }
-        bail!("the agent on {} is never idle", host.name())
+        host.signal_agent(Signal::SIGSTOP)?;
+        thread::sleep(STOP_TIME);
+        self.hold(queue);
+        // The first word is the number of the system call in which the event loop's thread has stopped.
+        let state = fs::read_to_string(format!("/proc/{pid}/syscall"))?;
+        Ok(state.split(' ').next().and_then(|number| number.parse().ok()) == Some(EPOLL_WAIT))
     }
 
     /// Ends a pause. As in a real guest, the kernel handles the queued frames before the agent runs.
@@ -118,6 +122,13 @@ impl Hypervisor {
         for direction in &self.directions {
             *direction.held.lock() = Some((queue, Vec::new()));
         }
+    }
+
+    /// Holds the link for a time, and releases it.
+    pub fn hold_for(&self, queue: Queue, length: Duration) {
+        self.hold(queue);
+        thread::sleep(length);
+        self.release();
     }
 
     /// Delivers the queued frames, and forwards frames again.

@@ -3,6 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, bail, ensure};
+use nix::libc;
 use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
@@ -21,7 +22,7 @@ impl PausedThread {
             let task = task?;
             if fs::read_to_string(task.path().join("comm")).is_ok_and(|comm| comm.trim() == name) {
                 let thread = Pid::from_raw(task.file_name().to_string_lossy().parse()?);
-                ptrace::seize(thread, ptrace::Options::empty())?;
+                ptrace::seize(thread, ptrace::Options::PTRACE_O_TRACESYSGOOD)?;
                 ptrace::interrupt(thread)?;
                 let status = waitpid(thread, Some(WaitPidFlag::__WALL))?;
                 ensure!(matches!(status, WaitStatus::PtraceEvent(..)), "{name}: {status:?}");
@@ -29,6 +30,26 @@ impl PausedThread {
             }
         }
         bail!("process {process} has no thread named {name}")
+    }
+
+    /// Lets the thread run until it is about to send a message of at least this many bytes.
+    ///
+    /// # Errors
+    /// Returns an error if the thread exits, or sends no such message in its next thousand system calls.
+    pub fn run_until_send(&self, bytes: usize) -> Result<()> {
+        // The thread stops at the start and at the end of each call.
+        for _ in 0..2000 {
+            ptrace::syscall(self.0, None)?;
+            waitpid(self.0, Some(WaitPidFlag::__WALL))?;
+            let call = fs::read_to_string(format!("/proc/{}/syscall", self.0))?;
+            if let [number, _socket, _buffer, length, ..] = call.split(" 0x").collect::<Vec<_>>()[..]
+                && number.parse() == Ok(libc::SYS_sendto)
+                && usize::from_str_radix(length, 16)? >= bytes
+            {
+                return Ok(());
+            }
+        }
+        bail!("thread {} sends no message of {bytes} bytes", self.0)
     }
 }
 

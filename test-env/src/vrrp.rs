@@ -20,6 +20,10 @@ pub struct Vrrp {
     pub both_active: bool,
     /// Whether the active host gets the IPv6 VIP too.
     pub dual_stack: bool,
+    /// Whether to set `nopreempt` and `higher_prio_send_advert`, which avoid a failback and stale ARP entries after a split brain.
+    pub nopreempt: bool,
+    /// A local TCP port to check every second. Two results in a row change the host's state.
+    pub checked_port: Option<u16>,
 }
 
 impl Vrrp {
@@ -34,14 +38,22 @@ impl Vrrp {
     /// # Errors
     /// Returns an error if keepalived cannot be started or elects another host.
     pub fn start(self, hosts: &[Host]) -> Result<Vec<Process>> {
-        let start = |(index, host)| launch(host, "--vrrp", &self.config(hosts, index));
-        let started = hosts.iter().enumerate().map(start).collect::<Result<Vec<_>>>()?;
+        let started =
+            (0..hosts.len()).map(|index| self.start_on(hosts, index)).collect::<Result<Vec<_>>>()?;
         let elected = poll_until(TIMEOUT, || {
             let holders = hosts.iter().map(holds_vip).collect::<Result<Vec<_>>>()?;
             Ok(holders[0] && !holders[1..].contains(&true))
         });
         ensure!(elected.is_ok(), "keepalived does not work; its log ends:\n{}", started[0].log_tail(20));
         Ok(started)
+    }
+
+    /// Starts keepalived on the host with this index, without waiting for an election.
+    ///
+    /// # Errors
+    /// Returns an error if keepalived cannot be started.
+    pub fn start_on(self, hosts: &[Host], index: usize) -> Result<Process> {
+        launch(&hosts[index], "--vrrp", &self.config(hosts, index))
     }
 
     /// Returns the configuration of one host. Only VRRP version 3 supports intervals below one second.
@@ -64,6 +76,16 @@ impl Vrrp {
                 " track_bfd {{\n peer weight {}\n }}\n",
                 if index == 0 { "1" } else { "154 reverse" }
             );
+        }
+        if self.nopreempt {
+            more += " nopreempt\n higher_prio_send_advert true\n";
+        }
+        if let Some(port) = self.checked_port {
+            text += &format!(
+                "vrrp_script server {{\n script \"/bin/bash -c '</dev/tcp/127.0.0.1/{port}'\"\n user root\n \
+                 interval 1\n fall 2\n rise 2\n}}\n"
+            );
+            more += " track_script {\n server\n }\n";
         }
         if self.dual_stack {
             more += &format!(" virtual_ipaddress_excluded {{\n {}/128\n }}\n", addr::VIP6);

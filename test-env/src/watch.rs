@@ -82,7 +82,11 @@ impl StallMonitor {
         Self::with_resolution(Duration::from_millis(1))
     }
 
-    pub(crate) fn with_resolution(resolution: Duration) -> Result<Self> {
+    /// Like [`Self::start`], but wakes up only at this interval, which costs less CPU time.
+    ///
+    /// # Errors
+    /// See [`Self::start`].
+    pub fn with_resolution(resolution: Duration) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let ours = sched_getaffinity(Pid::from_raw(0))?;
         let processors = (0..CpuSet::count()).filter(|n| ours.is_set(*n).unwrap_or(false));

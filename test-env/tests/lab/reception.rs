@@ -143,7 +143,7 @@ fn owned_by(lab: &Lab, hosts: &[usize]) -> Result<u64> {
 #[test]
 #[ignore = "needs root"]
 fn isolated_host_releases_slices_and_warns() -> Result<()> {
-    let lab = Lab::start(&Plan::hosts(3).lease("3s"))?;
+    let lab = Lab::start(&Plan::hosts(3))?;
     let watch = Prober::new(lab.clients(), 100, 100).watch(EVERY)?;
     let host = lab.host(1);
     block_reception(&lab, host)?;
@@ -176,8 +176,7 @@ fn isolated_host_releases_slices_and_warns() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn reports_only_renewals_applied_by_kernel() -> Result<()> {
-    // The long lease tolerates machine stalls of a second or two.
-    let lab = Lab::build(&Plan::hosts(2).lease("3s"))?;
+    let lab = Lab::build(&Plan::hosts(2))?;
     lab.host(2).start_agent()?;
     let host = lab.host(1);
     let agent = Recorded::start(host)?;

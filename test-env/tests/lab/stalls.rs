@@ -38,11 +38,6 @@ fn wait_for_warning(lab: &Lab, host: &Host, words: &str) -> Result<()> {
     .map(drop)
 }
 
-/// Returns a plan with a lease long enough to survive a stall of a second or two.
-fn plan_with_long_lease(hosts: u8) -> Plan {
-    Plan::hosts(hosts).lease("3s")
-}
-
 /// Returns the incarnations of all hosts. A host starts a new one if its lease expires or its agent stalls for that
 /// long.
 fn incarnations(lab: &Lab) -> Result<Vec<u64>> {
@@ -71,7 +66,7 @@ fn with(environment: &[(&str, &str)]) -> AgentOptions {
 #[test]
 #[ignore = "needs root"]
 fn stalled_log_reader_does_not_block_agent() -> Result<()> {
-    let lab = Lab::build(&plan_with_long_lease(2))?;
+    let lab = Lab::build(&Plan::hosts(2))?;
     let host = lab.host(1);
     let (mut log, errors) = std::io::pipe()?;
     lab.host(2).start_agent()?;
@@ -112,7 +107,7 @@ fn stalled_log_reader_does_not_block_agent() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn closed_log_pipe_does_not_kill_agent() -> Result<()> {
-    let lab = Lab::build(&plan_with_long_lease(2))?;
+    let lab = Lab::build(&Plan::hosts(2))?;
     let (log, errors) = std::io::pipe()?;
     lab.host(2).start_agent()?;
     let host = lab.host(1);
@@ -156,7 +151,7 @@ fn fill(path: &Path) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn systemd_notifications_are_nonblocking_and_rate_limited() -> Result<()> {
-    let lab = Lab::build(&plan_with_long_lease(2))?;
+    let lab = Lab::build(&Plan::hosts(2))?;
     let host = lab.host(1);
     let path = lab.dir().join("notify");
     let systemd = UnixDatagram::bind(&path)?;
@@ -199,7 +194,7 @@ fn systemd_notifications_are_nonblocking_and_rate_limited() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn stalled_disk_stops_recording_without_blocking_agent() -> Result<()> {
-    let mut plan = plan_with_long_lease(3);
+    let mut plan = Plan::hosts(3);
     // A short heartbeat interval generates many inputs quickly.
     plan.config.heartbeat = Some("20ms".into());
     let lab = Lab::build(&plan)?;
@@ -258,7 +253,7 @@ fn runs_with_warning_when_memory_cannot_be_locked() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn another_user_cannot_take_the_lock() -> Result<()> {
-    let lab = Lab::build(&plan_with_long_lease(1))?;
+    let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
     // Any user can bind an abstract socket name, so the agent must not depend on one.
     let _squatter = host
@@ -338,7 +333,7 @@ fn oversized_reports_arrive_over_service_network() -> Result<()> {
 #[ignore = "needs root"]
 fn only_owner_replies_to_packets_sent_to_host_mac() -> Result<()> {
     const PORT: u16 = 9000;
-    let lab = Lab::build(&plan_with_long_lease(3))?;
+    let lab = Lab::build(&Plan::hosts(3))?;
     let _servers = lab.hosts().iter().map(|host| host.start_server(PORT)).collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
@@ -391,7 +386,7 @@ fn frames_sent(host: &Host) -> Result<usize> {
 #[ignore = "needs root"]
 fn unauthenticated_flood_does_not_expire_lease() -> Result<()> {
     const LOAD: Load = Load { v4: 20, v6: 20, interval: Duration::from_millis(100) };
-    let lab = Lab::build(&plan_with_long_lease(3))?;
+    let lab = Lab::build(&Plan::hosts(3))?;
     lab.start_responders()?;
     lab.start_agents()?;
     lab.wait_settled()?;

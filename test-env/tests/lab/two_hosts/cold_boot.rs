@@ -66,7 +66,7 @@ fn removed_host_that_boots_first_yields_to_the_cluster() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn exactly_one_host_serves_when_both_boot_with_different_secrets() -> Result<()> {
-    let lab = Lab::build(&Plan::hosts(2))?;
+    let lab = Lab::build(&Plan::hosts(2).default_timing())?;
     lab.host(2).write_secret(&"5a".repeat(32), 0o600)?;
     lab.start_nameservers()?;
     let watch = clients(&lab).watch(std::time::Duration::from_millis(100))?;

@@ -1,42 +1,29 @@
-//! Tests that a host whose link has flapped takes over as soon as its peer cannot serve.
+//! Tests that a host whose link has flapped is held down. The simulator tests the faults of its peer that end this early.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
-use onemac_test_env::dns::Prober;
-use onemac_test_env::pair::drop_at_switch;
-use onemac_test_env::{Lab, Plan, addr};
+use anyhow::{Result, ensure};
+use onemac_test_env::pair::{drop_at_switch, repair_switch};
+use onemac_test_env::{Lab, Plan};
 
-use super::{PATIENCE, owned, wait_served_by};
+use super::{clients, wait_served_by};
 
-fn vip_traffic_to(host: &str) -> String {
-    format!("oifname {host} ether daddr {}", addr::CLUSTER_MAC)
-}
-
-/// Drops `frames` four times, which keeps h1 out of service for more than 30 s, and then cuts h2 off from VIP traffic.
-fn h1_takes_over_after_flapping(frames: &str) -> Result<()> {
-    let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
-    let clients = Prober::new(lab.clients(), 20, 20);
-    let _traffic = clients.watch(Duration::from_millis(100))?;
-    for _ in 0..4 {
-        lab.wait_until("h1 has its share", PATIENCE * 2, || Ok(owned(lab.host(1)) > 0))?;
-        drop_at_switch(&lab, frames)?;
-        lab.wait_until("h2 takes over", PATIENCE, || Ok([1, 2].map(|it| owned(lab.host(it))) == [0, 1024]))?;
-        lab.switch().netns().run("nft", &["delete table bridge fault"])?;
-    }
-    drop_at_switch(&lab, &vip_traffic_to("h2"))?;
-    lab.wait_until("h1 takes over", Duration::from_secs(25), || Ok(owned(lab.host(1)) == 1024))?;
-    wait_served_by(&lab, &[1], &clients)
-}
+const FIRST_HOLD_DOWN: Duration = Duration::from_secs(10);
 
 #[test]
 #[ignore = "needs root"]
-fn hold_down_ends_when_the_peer_receives_no_vip_traffic() -> Result<()> {
-    h1_takes_over_after_flapping("oifname h1")
-}
-
-#[test]
-#[ignore = "needs root"]
-fn delivery_damping_ends_when_the_peer_receives_no_vip_traffic() -> Result<()> {
-    h1_takes_over_after_flapping(&vip_traffic_to("h1"))
+fn second_fault_holds_the_host_down() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2))?;
+    let clients = clients(&lab);
+    let time_to_return = || -> Result<Duration> {
+        drop_at_switch(&lab, "oifname h1")?;
+        wait_served_by(&lab, &[2], &clients)?;
+        let repaired = Instant::now();
+        repair_switch(&lab)?;
+        wait_served_by(&lab, &[1, 2], &clients)?;
+        Ok(repaired.elapsed())
+    };
+    let (first, second) = (time_to_return()?, time_to_return()?);
+    ensure!(second >= FIRST_HOLD_DOWN, "h1 returned after {first:?}, and then after {second:?}");
+    Ok(())
 }

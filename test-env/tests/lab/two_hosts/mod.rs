@@ -4,12 +4,14 @@
 
 mod arp_rate;
 mod cold_boot;
+mod disturbances;
 mod hold_down;
 mod network;
 mod partial_faults;
 mod pauses;
 mod remote_config;
 mod resets;
+mod vm;
 mod witness;
 
 use std::time::Duration;
@@ -22,6 +24,9 @@ use onemac_test_env::{Host, Lab, Plan, client_v4, client_v6, owned_slices};
 const PATIENCE: Duration = Duration::from_secs(30);
 /// The default timing, slowed down to a lease of 3 s. Use it if the number of heartbeats per lease matters.
 const SCALED_TIMING: &str = "heartbeat: 375ms, lease: 3s";
+/// The heartbeat interval and the lease of [`SCALED_TIMING`].
+const HEARTBEAT: Duration = Duration::from_millis(375);
+const LEASE: Duration = Duration::from_secs(3);
 
 /// Returns the plan for a pair with this link mode and these keys in `timing`.
 fn plan(link: &str, timing: &str) -> Plan {
@@ -35,14 +40,13 @@ fn clients(lab: &Lab) -> Prober {
 }
 
 fn owned(host: &Host) -> u64 {
-    host.status().and_then(|status| owned_slices(&status)).unwrap_or_default()
+    host.agent_status().and_then(|status| owned_slices(&status)).unwrap_or_default()
 }
 
 /// Waits until these hosts own all slices and every client gets exactly one reply.
 fn wait_served_by(lab: &Lab, hosts: &[usize], clients: &Prober) -> Result<()> {
     let watch = clients.watch(Duration::from_millis(100))?;
-    // Behind a router that limits ARP for the whole network, a host may wait 20 s for its dead peer, and then listen.
-    lab.wait_until(&format!("hosts {hosts:?} own all slices"), PATIENCE * 3, || {
+    lab.wait_until(&format!("hosts {hosts:?} own all slices"), PATIENCE, || {
         let shares: Vec<u64> = hosts.iter().map(|host| owned(lab.host(*host))).collect();
         Ok(shares.iter().sum::<u64>() == 1024 && !shares.contains(&0))
     })?;
@@ -55,11 +59,12 @@ fn wait_for_takeover(lab: &Lab) -> Result<()> {
     lab.wait_until("h2 takes over", PATIENCE, || Ok(owned(lab.host(2)) == 1024)).map(drop)
 }
 
-/// Opens connections from 20 clients of each IP version, and returns those on h1 and those on h2.
+/// Opens connections from 20 clients for each VIP, and returns those on h1 and those on h2.
 fn open_sessions(lab: &Lab) -> Result<(Vec<Session>, Vec<Session>)> {
     let open = |client| Session::open(lab.clients(), (client, 0).into());
-    let sessions =
-        [client_v4(20), client_v6(20)].concat().into_iter().map(open).collect::<Result<Vec<_>>>()?;
+    let clients =
+        lab.config().vips.iter().flat_map(|vip| if vip.is_ipv4() { client_v4(20) } else { client_v6(20) });
+    let sessions = clients.map(open).collect::<Result<Vec<_>>>()?;
     let (on_h1, on_h2): (Vec<_>, Vec<_>) = sessions.into_iter().partition(|session| session.host() == 1);
     ensure!(!on_h1.is_empty(), "no connection is on h1");
     Ok((on_h1, on_h2))

@@ -5,76 +5,74 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use onemac_test_env::dns::Prober;
-use onemac_test_env::pair::{Scenario, drop_at_switch};
-use onemac_test_env::{Capture, Frame, Lab, Plan, addr};
+use onemac_test_env::pair::{drop_at_switch, repair_switch};
+use onemac_test_env::{Capture, Frame, Lab, Plan, addr, neighbour_v4};
 
-use super::{PATIENCE, owned, wait_served_by};
+use super::{LEASE, PATIENCE, clients, owned, wait_served_by};
 
-/// Runs a scenario on a pair that has been up for `uptime`. Returns whether h2 kept its lease throughout.
-fn h2_takes_over(scenario: Scenario, uptime: Duration) -> Result<bool> {
-    let lab = Lab::build(&Plan::hosts(2).lease("3s"))?;
-    scenario.prepare(&lab)?;
-    lab.start_nameservers()?;
-    lab.start_agents()?;
-    lab.wait_settled()?;
+/// Injects a fault on h1, and checks that h2 takes over without giving up its own slices on the way.
+fn ensure_h2_takes_over(lab: &Lab, fault: impl FnOnce() -> Result<()>) -> Result<()> {
     let incarnation = lab.host(2).incarnation()?;
-    sleep(uptime);
-    scenario.inject(&lab)?;
-    wait_served_by(&lab, &[2], &scenario.clients(&lab))?;
-    Ok(lab.host(2).incarnation()? == incarnation)
-}
-
-fn h2_takes_over_without_a_pause(scenario: Scenario, uptime_s: u64) -> Result<()> {
-    ensure!(h2_takes_over(scenario, Duration::from_secs(uptime_s))?, "h2 gave up its own slices on the way");
+    fault()?;
+    wait_served_by(lab, &[2], &clients(lab))?;
+    ensure!(lab.host(2).incarnation()? == incarnation, "h2 lost its lease:\n{}", lab.host(2).agent_log(30));
     Ok(())
 }
 
 #[test]
 #[ignore = "needs root"]
-fn failover_succeeds_when_the_router_rate_limits_ping() -> Result<()> {
-    h2_takes_over_without_a_pause(Scenario::RouterLimitsPing, 3)
-}
-
-#[test]
-#[ignore = "needs root"]
 fn failover_succeeds_when_the_router_stops_answering_ping() -> Result<()> {
-    h2_takes_over_without_a_pause(Scenario::RouterStopsPing, 3)
+    let lab = Lab::start(&Plan::hosts(2))?;
+    sleep(LEASE);
+    drop_at_switch(&lab, "oifname router icmp type echo-request")?;
+    drop_at_switch(&lab, "oifname router icmpv6 type echo-request")?;
+    ensure_h2_takes_over(&lab, || lab.host(1).power_off())
 }
 
-#[test]
-#[ignore = "needs root"]
-fn failover_succeeds_when_the_router_rate_limits_arp() -> Result<()> {
-    h2_takes_over(Scenario::RouterLimitsArp, Duration::from_secs(3)).map(drop)
-}
-
+/// The hosts have no default route, so the lab's router is just a neighbour. The clients are on the LAN and have not sent before.
 #[test]
 #[ignore = "needs root"]
 fn failover_succeeds_when_the_only_known_neighbour_is_unplugged() -> Result<()> {
-    h2_takes_over(Scenario::NeighbourUnplugged, Duration::from_secs(3)).map(drop)
-}
-
-#[test]
-#[ignore = "needs root"]
-fn survivor_serves_when_the_router_fails_with_its_peer_and_returns() -> Result<()> {
-    h2_takes_over(Scenario::RouterAndHostFail, Duration::from_secs(1)).map(drop)
+    let lab = Lab::build(&Plan::hosts(2))?;
+    let known = format!("neigh replace {} lladdr {} dev eth0 nud stale", addr::ROUTER4, addr::ROUTER_MAC);
+    for host in lab.hosts() {
+        host.netns().ip(&format!("route del default\nroute del ::/0\n{known}"))?;
+    }
+    lab.start_nameservers()?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    sleep(LEASE);
+    lab.switch().set_port("router", false)?;
+    lab.host(1).power_off()?;
+    let clients = neighbour_v4(10).into_iter().map(Into::into).collect();
+    wait_served_by(&lab, &[2], &Prober::with_clients(lab.neighbour(), clients))
 }
 
 #[test]
 #[ignore = "needs root"]
 fn host_that_stops_receiving_right_after_startup_yields() -> Result<()> {
-    h2_takes_over_without_a_pause(Scenario::StopsReceiving, 0)
+    let lab = Lab::start(&Plan::hosts(2))?;
+    ensure_h2_takes_over(&lab, || drop_at_switch(&lab, "oifname h1"))?;
+    repair_switch(&lab)?;
+    wait_served_by(&lab, &[1, 2], &clients(&lab))
 }
 
+/// h1's probes are answered, so it takes h2 for dead. Clients may go unserved until the repair, but there must never be two owners.
 #[test]
 #[ignore = "needs root"]
-fn host_that_receives_few_frames_yields() -> Result<()> {
-    h2_takes_over_without_a_pause(Scenario::ReceivesLittle, 1)
-}
-
-#[test]
-#[ignore = "needs root"]
-fn host_that_receives_only_arp_yields() -> Result<()> {
-    h2_takes_over_without_a_pause(Scenario::ReceivesOnlyArp, 1)
+fn port_that_passes_only_arp_is_safe() -> Result<()> {
+    let mut plan = Plan::hosts(2);
+    plan.config.vips = vec![addr::VIP4.into()];
+    let lab = Lab::start(&plan)?;
+    let traffic = clients(&lab).watch(Duration::from_millis(100))?;
+    // No client reaches h1, so until the repair only the status can show a second owner.
+    drop_at_switch(&lab, "oifname h1 ether type != arp")?;
+    sleep(LEASE * 2);
+    let shares = [1, 2].map(|host| owned(lab.host(host)));
+    ensure!(shares.iter().sum::<u64>() <= 1024, "the hosts own {shares:?} slices");
+    repair_switch(&lab)?;
+    wait_served_by(&lab, &[1, 2], &clients(&lab))?;
+    traffic.stop()?.ensure_no_duplicates("behind the port filter")
 }
 
 /// If the frame is an ARP request or neighbour solicitation for the router, returns whether it lacks a source address.
@@ -97,7 +95,6 @@ fn probe_of_router(frame: &Frame) -> Option<bool> {
 #[ignore = "needs root"]
 fn lone_host_probes_the_router_gently_and_never_like_duplicate_address_detection() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
-    Scenario::RouterStopsPing.inject(&lab)?;
     let (capture, started) = (Capture::start(lab.host(2).netns(), "eth0")?, Instant::now());
     lab.host(2).start_agent()?;
     lab.wait_until("h2 serves", PATIENCE, || Ok(owned(lab.host(2)) == 1024))?;
@@ -114,36 +111,13 @@ fn lone_host_probes_the_router_gently_and_never_like_duplicate_address_detection
     Ok(())
 }
 
-#[test]
-#[ignore = "needs root"]
-fn host_that_loses_most_of_what_it_sends_gives_up_its_slices() -> Result<()> {
-    let lab = Lab::start(&Plan::hosts(4).lease("3s"))?;
-    drop_at_switch(&lab, "iifname h2 numgen random mod 100 < 70")?;
-    wait_served_by(&lab, &[1, 3, 4], &Prober::new(lab.clients(), 20, 20))
-}
-
 /// Heartbeats still pass over the gossip network, and the router has never replied to h1.
 #[test]
 #[ignore = "needs root"]
 fn host_that_cannot_send_since_it_started_gives_up_its_slices() -> Result<()> {
-    let lab = Lab::build(&Plan::hosts(2).lease("3s").with_gossip_network())?;
+    let lab = Lab::build(&Plan::hosts(2).with_gossip_network())?;
     drop_at_switch(&lab, "iifname h1")?;
     lab.start_nameservers()?;
     lab.start_agents()?;
     wait_served_by(&lab, &[2], &Prober::new(lab.clients(), 20, 0))
-}
-
-/// h1 alone is a quorum. It hears h2, which receives the router's frames and so does not report that it is isolated.
-#[test]
-#[ignore = "needs root"]
-fn quorum_serves_without_a_joining_host_that_receives_no_heartbeats() -> Result<()> {
-    let mut plan = Plan::hosts(2).lease("3s");
-    plan.config.more = "partition: majority\n".into();
-    let lab = Lab::start(&plan)?;
-    let clients = Prober::new(lab.clients(), 20, 0);
-    let _traffic = clients.watch(Duration::from_millis(100))?;
-    lab.host(2).kill_agent();
-    drop_at_switch(&lab, "iifname h1 oifname h2")?;
-    lab.host(2).start_agent()?;
-    wait_served_by(&lab, &[1], &clients)
 }

@@ -9,10 +9,10 @@ use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::pair::drop_at_switch;
 use onemac_test_env::{Lab, addr, ensure_on_time, owned_slices, ping_all};
 
-use super::{PATIENCE, SCALED_TIMING, clients, owned, plan, wait_served_by, with_logs};
+use super::{LEASE, PATIENCE, SCALED_TIMING, clients, owned, plan, wait_served_by, with_logs};
 
-/// Time for the agents to read the neighbour table and to send several probes to the router.
-const PROBING: Duration = Duration::from_secs(6);
+/// Time for the agents to send several probes to the router.
+const PROBING: Duration = Duration::from_secs(4);
 
 /// Checks that h1 owns at least this many slices throughout the period.
 fn ensure_h1_keeps(lab: &Lab, slices: u64, period: Duration) -> Result<()> {
@@ -52,7 +52,7 @@ fn neighbour_behind_failed_uplink_does_not_keep_a_host_serving() -> Result<()> {
         sleep(PROBING);
         drop_at_switch(&lab, "iifname { router, h1 } oifname { h2, lan }")?;
         wait_served_by(&lab, &[1], &clients)?;
-        with_logs(&lab, || ensure_h1_keeps(&lab, 1024, Duration::from_secs(12)))?;
+        with_logs(&lab, || ensure_h1_keeps(&lab, 1024, LEASE * 3))?;
         ensure!(owned(h2) == 0, "h2 serves behind the failed uplink");
         traffic.stop()?.ensure_no_duplicates("behind the failed uplink")
     })

@@ -10,85 +10,20 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::frames::mac;
 use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::numbered::{self, Clients};
-use onemac_test_env::tcp::{ConnectionPool, Load, Session};
-use onemac_test_env::{Host, Hypervisor, Lab, Queue, ensure_on_time};
+use onemac_test_env::pair::with_exact_timing;
+use onemac_test_env::tcp::Session;
+use onemac_test_env::{Host, PausedThread, Plan, Queue, ensure_on_time};
 use onemac_testkit::frames::ethernet;
 use serde_json::Value;
 
-use super::{PATIENCE, SCALED_TIMING, open_sessions, owned, plan, wait_for_takeover, with_logs};
+use super::vm::{DATAGRAMS, Pair, ensure_no_mtu_warning};
+use super::{HEARTBEAT, LEASE, PATIENCE, SCALED_TIMING, open_sessions, wait_for_takeover, with_logs};
 
 const TIMING: &str = "lease: 3s";
-/// The heartbeat of [`SCALED_TIMING`].
-const HEARTBEAT: Duration = Duration::from_millis(375);
-const DATAGRAMS: numbered::Load = numbered::Load { v4: 10, v6: 10, interval: Duration::from_millis(200) };
-/// A queue that is full long before h2 takes over, so that h1 resumes with only old heartbeats.
-const SHORT_QUEUE: Queue = Queue(100);
 
-/// A pair whose first host is a virtual machine.
-struct Pair {
-    hypervisor: Hypervisor,
-    lab: Lab,
-}
-
-impl Pair {
-    fn build(link: &str, timing: &str) -> Result<Self> {
-        let lab = Lab::build(&plan(link, &format!("{timing}, reset_after: 2m")))?;
-        let hypervisor = Hypervisor::insert(&lab, lab.host(1))?;
-        lab.start_echo_servers()?;
-        lab.start_responders()?;
-        Ok(Self { hypervisor, lab })
-    }
-
-    fn start(link: &str, timing: &str) -> Result<Self> {
-        let pair = Self::build(link, timing)?;
-        pair.lab.start_agents()?;
-        pair.lab.wait_settled()?;
-        Ok(pair)
-    }
-
-    fn pause(&self, queue: Queue) -> Result<()> {
-        self.hypervisor.pause(self.lab.host(1), queue)
-    }
-
-    fn resume(&self) -> Result<()> {
-        self.hypervisor.resume(self.lab.host(1))
-    }
-
-    /// Runs `fault` under TCP and UDP traffic, and waits until both hosts serve again. Checks that h2 has kept its lease,
-    /// that no connection is broken, that no query was answered twice, and that no host suspects the MTU.
-    fn ensure_harmless(&self, fault: impl FnOnce(&Clients) -> Result<()>) -> Result<()> {
-        let lab = &self.lab;
-        with_logs(lab, || {
-            let load = Load { interval: Duration::from_millis(500), ..Load::with_connections(40) };
-            let pool = ConnectionPool::open_with(lab.clients(), load)?;
-            let datagrams = Clients::start(lab.clients(), DATAGRAMS)?;
-            let incarnation = lab.host(2).incarnation()?;
-            fault(&datagrams)?;
-            lab.wait_until("both hosts serve", PATIENCE, || {
-                Ok(lab.hosts().iter().all(|host| owned(host) == 512))
-            })?;
-            ensure_on_time!(lab.host(2).incarnation()? == incarnation, "the healthy host lost its lease");
-            ensure_no_mtu_warning(lab)?;
-            let (before, recovered) = (pool.connections(), Instant::now());
-            lab.wait_until("all clients get replies", PATIENCE * 2, || {
-                let mut connections = pool.connections().into_iter().zip(&before);
-                Ok(connections.all(|(now, before)| now.ended.is_some() || now.answered > before.sent)
-                    && datagrams.all_answered_since(recovered))
-            })?;
-            pool.report().ensure_unbroken("after the fault")?;
-            ensure_no_mtu_warning(lab)?;
-            datagrams.stop()?.ensure_no_duplicates("during the fault")
-        })
-    }
-}
-
-fn ensure_no_mtu_warning(lab: &Lab) -> Result<()> {
-    for host in lab.hosts() {
-        let warnings = host.agent_status()?["warnings"].to_string();
-        ensure!(!warnings.contains("mtu-too-small"), "{} warns: {warnings}", host.name());
-    }
-    Ok(())
+/// Returns the plan for a pair that waits for an absent host for longer than any test takes.
+fn plan(link: &str, timing: &str) -> Plan {
+    super::plan(link, &format!("{timing}, reset_after: 2m"))
 }
 
 /// Takes h1 away until h2 has served its clients, and checks that h1's connections only stall in the meantime.
@@ -98,7 +33,7 @@ fn survives_takeover(
     end: impl Fn(&Pair) -> Result<()>,
 ) -> Result<()> {
     retry_on_disturbance(|| {
-        let pair = Pair::start(link, TIMING)?;
+        let pair = Pair::start(&plan(link, TIMING))?;
         let lab = &pair.lab;
         let (mut on_h1, mut on_h2) = open_sessions(lab)?;
         let mut opened_meanwhile = Vec::new();
@@ -122,44 +57,20 @@ fn survives_takeover(
     })
 }
 
-fn survives_long_pause(link: &str, queue: Queue) -> Result<()> {
-    survives_takeover(link, |pair| pair.pause(queue), Pair::resume)
-}
-
-#[test]
-#[ignore = "needs root"]
-fn pause_with_dropped_frames() -> Result<()> {
-    survives_long_pause("unicast", Queue::NONE)
+fn survives_long_pause(link: &str) -> Result<()> {
+    survives_takeover(link, |pair| pair.pause(Queue::UNLIMITED), Pair::resume)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn pause_with_queued_frames() -> Result<()> {
-    survives_long_pause("unicast", Queue::UNLIMITED)
-}
-
-#[test]
-#[ignore = "needs root"]
-fn pause_with_queue_overflow() -> Result<()> {
-    survives_long_pause("unicast", SHORT_QUEUE)
-}
-
-#[test]
-#[ignore = "needs root"]
-fn relay_pause_with_dropped_frames() -> Result<()> {
-    survives_long_pause("relay", Queue::NONE)
+    survives_long_pause("unicast")
 }
 
 #[test]
 #[ignore = "needs root"]
 fn relay_pause_with_queued_frames() -> Result<()> {
-    survives_long_pause("relay", Queue::UNLIMITED)
-}
-
-#[test]
-#[ignore = "needs root"]
-fn relay_pause_with_queue_overflow() -> Result<()> {
-    survives_long_pause("relay", SHORT_QUEUE)
+    survives_long_pause("relay")
 }
 
 fn survives_blocked_port(link: &str) -> Result<()> {
@@ -212,24 +123,21 @@ fn relay_crashed_agent_returns_in_time() -> Result<()> {
     survives_crash("relay")
 }
 
-/// Pauses h1 for a little less than a lease, several times. The lengths differ, because the effect depends on which
-/// heartbeats a pause covers.
+/// Pauses h1 several times for a little less than a lease, one heartbeat interval apart. The lengths differ, because the effect
+/// depends on which heartbeats a pause covers. Either host may lose its lease, and the simulator counts how often.
 fn survives_stalls(link: &str, queue: Queue) -> Result<()> {
-    retry_on_disturbance(|| {
-        let pair = Pair::start(link, SCALED_TIMING)?;
-        pair.ensure_harmless(|_| {
-            [2100, 2600, 2300, 2500, 2200].into_iter().try_for_each(|stall| {
-                pair.pause(queue)?;
-                sleep(Duration::from_millis(stall));
-                pair.resume()?;
-                // One interval may end just before h1's next heartbeat, and h2 would see two stalls as one.
-                sleep(HEARTBEAT * 2);
+    let pair = Pair::start(&plan(link, SCALED_TIMING))?;
+    pair.ensure_safe(|_| {
+        with_exact_timing(|| {
+            [70, 87, 77, 83, 73].into_iter().try_for_each(|percent| {
+                pair.pause_for(queue, LEASE * percent / 100)?;
+                sleep(HEARTBEAT);
                 ensure_no_mtu_warning(&pair.lab)
-            })?;
-            // The effects of the last stall can take a lease to appear.
-            sleep(Duration::from_secs(3));
-            Ok(())
-        })
+            })
+        })?;
+        // The effects of the last stall can take a lease to appear.
+        sleep(LEASE);
+        Ok(())
     })
 }
 
@@ -241,21 +149,34 @@ fn repeated_stalls_with_dropped_frames() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn repeated_stalls_with_queued_frames() -> Result<()> {
-    survives_stalls("unicast", Queue::UNLIMITED)
-}
-
-#[test]
-#[ignore = "needs root"]
 fn relay_repeated_stalls_with_queued_frames() -> Result<()> {
     survives_stalls("relay", Queue::UNLIMITED)
+}
+
+/// The agent cannot withdraw a message at this point, so it arrives outdated. A pause at a random moment rarely hits it.
+#[test]
+#[ignore = "needs root"]
+fn pause_while_sending() -> Result<()> {
+    const LONGER_THAN_A_PROBE: usize = 100;
+    let pair = Pair::start(&plan("unicast", SCALED_TIMING))?;
+    let agent = pair.lab.host(1).agent_pid().context("h1 has no agent")?;
+    pair.ensure_safe(|_| {
+        for length in [LEASE * 3 / 4, LEASE * 3 / 2] {
+            let event_loop = PausedThread::new(agent, "onemac")?;
+            event_loop.run_until_send(LONGER_THAN_A_PROBE)?;
+            pair.hypervisor.hold_for(Queue::UNLIMITED, length);
+            drop(event_loop);
+            sleep(LEASE);
+        }
+        Ok(())
+    })
 }
 
 /// h1 never learns that the old connections were closed, so it resumes with sockets and conntrack entries that match the
 /// new ones.
 fn reconnects_from_same_port(link: &str) -> Result<()> {
     retry_on_disturbance(|| {
-        let pair = Pair::start(link, TIMING)?;
+        let pair = Pair::start(&plan(link, TIMING))?;
         let (old, _) = open_sessions(&pair.lab)?;
         let clients: Vec<_> = old.iter().map(Session::client).collect();
         let mut new = Vec::new();
@@ -314,7 +235,7 @@ fn switch_control_frames() -> [Vec<u8>; 5] {
 #[ignore = "needs root"]
 fn host_behind_blocking_port_does_not_serve() -> Result<()> {
     retry_on_disturbance(|| {
-        let pair = Pair::build("unicast", TIMING)?;
+        let pair = Pair::build(&plan("unicast", TIMING))?;
         let (lab, booting) = (&pair.lab, pair.lab.host(1));
         pair.hypervisor.hold(Queue::NONE);
         lab.host(2).start_agent()?;
@@ -353,12 +274,10 @@ fn reported_stalls(host: &Host) -> Result<Vec<Duration>> {
 #[ignore = "needs root"]
 fn stall_of_more_than_half_a_lease_is_reported() -> Result<()> {
     retry_on_disturbance(|| {
-        let pair = Pair::start("unicast", TIMING)?;
+        let pair = Pair::start(&plan("unicast", TIMING))?;
         let stall = |length_ms| -> Result<Duration> {
             let start = Instant::now();
-            pair.pause(Queue::UNLIMITED)?;
-            sleep(Duration::from_millis(length_ms));
-            pair.resume()?;
+            pair.pause_for(Queue::UNLIMITED, Duration::from_millis(length_ms))?;
             sleep(Duration::from_millis(500));
             Ok(start.elapsed())
         };

@@ -12,7 +12,7 @@ fn apply(lab: &Lab, host: usize, config: &str) -> Result<CommandOutput> {
 }
 
 fn start_with(change: impl Fn(String) -> String) -> Result<(Lab, String)> {
-    let lab = Lab::build(&Plan::hosts(2).lease("3s"))?;
+    let lab = Lab::build(&Plan::hosts(2))?;
     let config = change(lab.config().to_string());
     lab.hosts().iter().try_for_each(|host| fs::write(host.config_path(), &config))?;
     lab.start_agents()?;
