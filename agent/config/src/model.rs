@@ -4,7 +4,6 @@ mod backends;
 mod check;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -323,12 +322,6 @@ pub struct ServiceAddress {
     pub prefix_length: u8,
     /// The interface, which has the same name on every host.
     pub interface: String,
-}
-
-impl fmt::Display for ServiceAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{} on {}", self.address, self.prefix_length, self.interface)
-    }
 }
 
 /// A command that a host runs when it takes on a role.

@@ -52,6 +52,7 @@ fn documented_examples_are_valid() {
         "docs/reference/configuration",
         "docs/reference/director",
         "docs/how-to/default-gateway",
+        "docs/how-to/several-networks",
         "docs/how-to/active-standby",
         "docs/reference/roles",
         "docs/reference/health-checks",

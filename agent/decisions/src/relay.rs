@@ -153,6 +153,11 @@ impl Announcer {
         *self = Announcer { changed: Some(now), sent: 0 };
     }
 
+    /// Returns whether further announcements will become due.
+    pub fn is_running(&self) -> bool {
+        self.changed.is_some() && self.sent < ANNOUNCE_AFTER_MS.len()
+    }
+
     /// Returns whether an announcement is due, and if so, counts it as sent.
     pub fn poll(&mut self, now: Time) -> bool {
         let next = self.changed.zip(ANNOUNCE_AFTER_MS.get(self.sent));

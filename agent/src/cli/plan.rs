@@ -16,6 +16,7 @@ use crate::config::setup;
 use crate::director::virtual_services::{self, VirtualService};
 use crate::director::{engine, synchronisation, timeouts};
 use crate::kernel::host_prefix;
+use crate::observe::status::ServiceAddress;
 
 /// Plan for one host, given a set of live hosts.
 #[derive(Debug, Serialize)]
@@ -27,6 +28,9 @@ pub struct Plan {
     pub link: Link,
     /// Interface that acts as the gateway for the real servers.
     pub gateway: Option<Link>,
+    /// Addresses on other interfaces that the host has while it is active, by service.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub addresses: BTreeMap<String, Vec<ServiceAddress>>,
     pub sysctls: Vec<Setting>,
     /// Ruleset in the syntax accepted by `nft -f`.
     pub nft: String,
@@ -128,6 +132,12 @@ pub fn plan(config: &ClusterConfig, host: &Host, alive: Vec<String>, wanted: Des
             addresses: addresses(&gateway.addresses),
             relay: false,
         }),
+        addresses: config
+            .services
+            .iter()
+            .filter(|it| !it.addresses.is_empty())
+            .map(|it| (it.name.clone(), ServiceAddress::list(it)))
+            .collect(),
         sysctls: settings.iter().map(setting).collect(),
         slices: config.slices,
         owned: owned.get(setup::DEFAULT_SERVICE).cloned().unwrap_or_default(),
@@ -204,6 +214,10 @@ impl Plan {
                 gateway.name, gateway.on, gateway.mac
             );
             gateway.addresses.iter().for_each(|address| text += &format!("#   {address}\n"));
+        }
+        for (service, addresses) in &self.addresses {
+            text += &format!("#\n# addresses while this host is active for service {service}:\n");
+            text.extend(addresses.iter().map(|address| format!("#   {address}\n")));
         }
         text += "#\n# sysctls:\n";
         for setting in &self.sysctls {

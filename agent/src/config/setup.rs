@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use onemac_config::{ClusterConfig, Host, Keyword as _, Method, Protocol, Track};
 pub use onemac_decisions::core_config::{DEFAULT_SERVICE, connection_tracking, service_at, services, timing};
 use onemac_decisions::core_config::{find_host, unknown_host_message, uses_nft_nat};
-use onemac_rules::{Affinity, DesiredState, Gateway, MacAddr, Probes, gateway_mac};
+use onemac_rules::{Affinity, DesiredState, Gateway, MacAddr, Probes, ServiceAddress, gateway_mac};
 
 use crate::config::instance::{self, names};
 use crate::config::secret::Secrets;
@@ -180,6 +180,7 @@ pub fn state_without_forwarding(config: &ClusterConfig, host: &Host, secrets: &S
         slices: config.slices,
         seed: secrets.hash_seed(),
         services: kernel_services(config),
+        addresses: service_addresses(config),
         forwards: Vec::new(),
         connections: 0,
         gateway: gateway(config),
@@ -197,6 +198,18 @@ pub fn state_without_forwarding(config: &ClusterConfig, host: &Host, secrets: &S
         // Replaced with a random token when the rules are installed.
         token: Default::default(),
     }
+}
+
+/// Returns the services' addresses on other interfaces. Each interface is assumed to exist until it is looked up.
+pub fn service_addresses(config: &ClusterConfig) -> Vec<ServiceAddress> {
+    let entries = config.service_addresses().map(|(service, entry)| ServiceAddress {
+        service: service.name.clone(),
+        address: entry.address,
+        prefix_length: entry.prefix_length,
+        interface: entry.interface.clone(),
+        index: Some(0),
+    });
+    entries.collect()
 }
 
 /// Returns the gateway addresses that real servers send their replies through, and the interface for those addresses.

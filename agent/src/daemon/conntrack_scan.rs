@@ -229,7 +229,7 @@ fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSende
             if let Some(rules) = socket.as_mut().filter(|_| connections.iter().any(is_abandoned)) {
                 match rules.delete_connections(&config.vips, &is_abandoned) {
                     Ok(count) => {
-                        tracing::info!("gave up {count} connections because this host has lost a link")
+                        tracing::info!("gave up {count} connections because this host has lost a link or an address that they need")
                     }
                     Err(error) => tracing::warn!("{error}"),
                 }

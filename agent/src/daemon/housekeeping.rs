@@ -20,6 +20,7 @@ use super::shares::Shares;
 use super::stop_wait::WaitLog;
 use super::systemd::Systemd;
 use crate::config::setup;
+use crate::kernel::service_addresses::AddressKeeper;
 use crate::kernel::{Announce, Kernel};
 use crate::observe::log::Losses;
 use crate::observers::Observers;
@@ -42,14 +43,20 @@ pub struct Housekeeping {
 }
 
 impl Housekeeping {
-    pub fn new(now: Time, context: &Context, agent: &Agent, continued: bool) -> Result<Self> {
+    pub fn new(
+        now: Time,
+        context: &Context,
+        agent: &Agent,
+        kernel: &Arc<Kernel>,
+        continued: bool,
+    ) -> Result<Self> {
         let events = context.warnings.events();
         let mut observers = Observers::default();
         observers.start(&context.config, context.run_dir.clone(), events.initial_id());
         let mut event_log = EventLog::new(events.clone()).with_shares(Shares::current(agent));
         event_log.service_count = setup::services(&context.config).len();
         Ok(Housekeeping {
-            roles: RoleReporter::new(context, continued)?,
+            roles: RoleReporter::new(context, AddressKeeper::spawn(kernel), continued)?,
             systemd: Systemd::open(now),
             counts: EventCounts::new(),
             observers,

@@ -1,4 +1,4 @@
-//! Watches the link state of this host's interfaces, for `track_interfaces`.
+//! Watches the link state of this host's interfaces, for `track_interfaces` and `addresses`.
 //!
 //! A thread lists the interfaces whenever the kernel announces a change. The event loop must not do that, because the
 //! listing waits for every other program that is configuring the network.
@@ -27,7 +27,8 @@ pub struct LinkWatch(Option<watch::Receiver<BTreeSet<String>>>);
 impl LinkWatch {
     /// Starts watching if the configuration is the first to need it, and then returns the interfaces that are up.
     pub fn reconfigure(&mut self, config: &ClusterConfig) -> Result<Option<BTreeSet<String>>> {
-        if self.0.is_some() || config.services.iter().all(|service| service.track_interfaces.is_empty()) {
+        if self.0.is_some() || config.services.iter().all(|service| service.required_interfaces().is_empty())
+        {
             return Ok(None);
         }
         // Subscribe before the first listing, so that no change is missed.

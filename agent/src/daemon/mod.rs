@@ -184,14 +184,16 @@ pub async fn run(
                 checkpoint,
             };
             let served = serve(context, Arc::clone(&kernel), leftover, commits, endpoints).await;
-            // IPVS virtual services have no owner, and keepalived adopts those that already exist. A delayed cleanup
+            // keepalived adopts the IPVS virtual services and the addresses that already exist. A delayed cleanup
             // would delete them under it, so they outlive this agent only for a restart.
             if matches!(served, Ok(ExitState::KernelStillServing)) {
                 let is_restart = restart.is_restart();
-                if is_restart || !table.has_entries() {
+                if is_restart || !(table.has_entries() || kernel.has_service_addresses()) {
                     exit_without_teardown(run_dir, is_restart);
                 }
-                tracing::info!("this host has IPVS virtual services, so it removes them and the VIPs now");
+                tracing::info!(
+                    "this host has IPVS virtual services or `addresses`, so it removes them and the VIPs now"
+                );
             }
             let failures = kernel.tear_down().await;
             failures.iter().for_each(|failure| tracing::error!("{failure}"));
@@ -295,7 +297,7 @@ async fn serve(
     let sources = NoticeSources { bodies: spread_bodies, frames, path, commits, control_requests, signals };
     let inputs = Inputs { alarm, incoming, gossip_in, notices: sources.merge(anti_entropy.terminated()) };
     let transports = Transports::new(socket, anti_entropy, beacon, frame_watch, context.warnings.clone());
-    let housekeeping = Housekeeping::new(clock::now(), &context, &agent, continued)?;
+    let housekeeping = Housekeeping::new(clock::now(), &context, &agent, &kernel, continued)?;
     let mut driver = Driver {
         agent,
         kernel,

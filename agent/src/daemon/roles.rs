@@ -11,6 +11,7 @@ use onemac_decisions::roles::{Roles, Transition};
 
 use self::hook_thread::{Finished, HookThread};
 use super::context::Context;
+use crate::kernel::service_addresses::AddressKeeper;
 use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::service::ROLE_HOOK_FAILED;
 use crate::observe::events::{Kind, Level, NewEvent};
@@ -20,15 +21,16 @@ use crate::util::error::Result;
 pub struct RoleReporter {
     roles: Roles,
     hooks: HookThread,
+    addresses: AddressKeeper,
     /// For each service whose most recent hooks failed, the first failure.
     failures: BTreeMap<String, LocalFault>,
 }
 
 impl RoleReporter {
     /// `continued` is true if this agent resumes the previous agent's incarnation, and with it its roles.
-    pub fn new(context: &Context, continued: bool) -> Result<Self> {
-        let (hooks, completed) = HookThread::start(&context.run_dir, continued)?;
-        Ok(RoleReporter { roles: Roles::resuming(completed), hooks, failures: BTreeMap::new() })
+    pub fn new(context: &Context, addresses: AddressKeeper, continued: bool) -> Result<Self> {
+        let (hooks, completed) = HookThread::start(&context.run_dir, addresses.clone(), continued)?;
+        Ok(RoleReporter { roles: Roles::resuming(completed), hooks, addresses, failures: BTreeMap::new() })
     }
 
     pub fn get(&self, service: &str) -> Option<Role> {
@@ -61,6 +63,9 @@ impl RoleReporter {
         for transition in transitions {
             if transition.is_event {
                 context.warnings.events().emit(event(&transition));
+            }
+            if transition.ends_split_brain {
+                self.addresses.announce();
             }
             if transition.ends_split_brain && !transition.hooks.is_empty() {
                 tracing::info!(

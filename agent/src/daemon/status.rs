@@ -38,6 +38,7 @@ use crate::gossip::auth::PeerSecrets;
 use crate::kernel::{PathState, conntrack, xdp};
 use crate::observe::conditions::{Condition, Severity, Text, Unhealthy, event};
 use crate::observe::overview;
+use crate::observe::status::ServiceAddress;
 
 pub struct Snapshot<'a> {
     pub now: Time,
@@ -202,6 +203,7 @@ impl Snapshot<'_> {
             ports: written.map(standing::ports).unwrap_or_default(),
             checked_ports: written.map(standing::checked_ports).unwrap_or_default(),
             vips: written.map(|service| service.vips.clone()).unwrap_or_default(),
+            addresses: written.map(ServiceAddress::list).unwrap_or_default(),
             incidental: overview::is_incidental(&self.context.config, &s.name),
             owned: s.owned,
             moving: s.moving,

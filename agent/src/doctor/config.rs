@@ -215,6 +215,9 @@ impl Site<'_> {
                 super::relay::check(report, agent);
             }
         }
+        if let Some(wanted) = self.desired_state(service) {
+            super::service_addresses::check(report, self, links, &wanted).await;
+        }
         firewall::check(report, self, service, links, firewall::Ports::All).await;
         super::guests::check(report, self, service, links).await;
     }

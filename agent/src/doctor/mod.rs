@@ -17,6 +17,7 @@ pub mod platform;
 mod process;
 mod rehearsal;
 mod relay;
+mod service_addresses;
 mod site;
 mod unit;
 

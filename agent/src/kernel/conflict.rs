@@ -44,7 +44,7 @@ pub async fn ensure_no_address_conflict(wanted: &DesiredState) -> Result<Option<
 #[derive(Debug, Default)]
 pub struct Holders {
     /// MAC addresses of machines outside the cluster, keyed by VIP.
-    others: BTreeMap<IpAddr, MacAddr>,
+    pub(super) others: BTreeMap<IpAddr, MacAddr>,
     /// Hardware address of a machine that responds with the cluster MAC.
     with_cluster_mac: Option<MacAddr>,
 }

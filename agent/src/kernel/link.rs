@@ -31,7 +31,7 @@ use crate::observe::conditions::LocalConflict;
 use crate::util::error::{Failure, Result};
 
 /// The infinite address lifetime (RFC 4861, 4.6.2).
-const FOREVER: u32 = u32::MAX;
+pub(super) const FOREVER: u32 = u32::MAX;
 
 /// Delay between leaving a multicast group and removing the interface.
 const GROUP_LEAVE_DELAY: Duration = Duration::from_millis(50);
@@ -545,7 +545,7 @@ pub(super) async fn list_interfaces(handle: &Handle) -> Result<Vec<Interface>> {
     links.map_err(|e| netlink_failure("list the interfaces", &e, "check `ip link`"))
 }
 
-fn address_of(message: &AddressMessage) -> Option<IpAddr> {
+pub(super) fn address_of(message: &AddressMessage) -> Option<IpAddr> {
     let known = matches!(message.header.family, AddressFamily::Inet | AddressFamily::Inet6);
     let local = attribute!(message.attributes, AddressAttribute::Local);
     local.or(attribute!(message.attributes, AddressAttribute::Address)).filter(|_| known).copied()

@@ -35,6 +35,7 @@ mod reverse_path;
 pub mod route_lookup;
 mod routes;
 pub mod rtnl;
+pub mod service_addresses;
 pub mod sysctl;
 mod sysctl_cache;
 pub mod trial;
@@ -154,6 +155,13 @@ impl Kernel {
         if !take_over || !links.exists(&names().vip_interface).await? {
             links.ensure_no_local_conflict(&wanted.vips).await?;
             held_by = conflict::ensure_no_address_conflict(&wanted).await?.map(|mac| mac.0);
+            service_addresses::conflicts::ensure_none_on_this_host(&wanted.addresses).await?;
+            if held_by.is_none()
+                && service.carrier
+                && let Some(conflict) = service_addresses::conflicts::before_start(&wanted).await?.pop()
+            {
+                return Err(Failure::failed(conflict));
+            }
         }
 
         if let Some(gateway) = &wanted.gateway
@@ -353,6 +361,7 @@ impl Kernel {
             path.torn_down = true;
             path.service.clone()
         };
+        let addresses = service_addresses::remove_all().await.map(drop);
         // The XDP program may have changed since the interface was last checked.
         if let Ok(Some(device)) = self.links.by_index(service.index).await {
             xdp::detach(&self.links, &device).await;
@@ -363,13 +372,14 @@ impl Kernel {
         self.links.remove_vip_neighbours().await;
         let gateway = self.links.remove(&names().gateway).await;
         let device = gateway.and(self.links.remove(&names().vip_interface).await).map(drop);
-        // The rules that mask the cluster MAC must remain for as long as the interface exists.
-        let rules = match &device {
+        // The rules that mask the cluster MAC must remain for as long as the interface exists, and the fence for as long as
+        // the addresses do.
+        let rules = match device.as_ref().and(addresses.as_ref()) {
             Ok(()) => self.netfilter.remove().await,
             Err(_) => Ok(()),
         };
         let sysctls = self.sysctls.lock().restore();
-        [routes, device, rules, sysctls].into_iter().filter_map(std::result::Result::err).collect()
+        [addresses, routes, device, rules, sysctls].into_iter().filter_map(std::result::Result::err).collect()
     }
 }
 
@@ -392,6 +402,8 @@ pub struct Cleaned {
     /// Whether the macvlan interface and its addresses were removed.
     pub device: bool,
     pub rules: bool,
+    /// Descriptions of the services' addresses that were removed from other interfaces.
+    pub addresses: Vec<String>,
     /// Paths of the sysctls that were restored to their previous values.
     pub settings: Vec<String>,
 }
@@ -410,8 +422,9 @@ pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
     links.remove(&names().gateway).await?;
     let device = links.remove(&names().vip_interface).await?;
     links.remove_legacy_routing(false).await?;
+    let addresses = service_addresses::remove_all().await?;
     let rules = netfilter::remove_stale_rules().await?;
     let settings = if other_instances_exist() { Vec::new() } else { sysctls.paths() };
     sysctls.restore()?;
-    Ok(Cleaned { device, rules, settings })
+    Ok(Cleaned { device, rules, addresses, settings })
 }

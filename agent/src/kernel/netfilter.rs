@@ -27,6 +27,7 @@ use self::lease::LeaseHandle;
 use self::thread_state::State;
 use self::watch::Watch;
 use super::gate::Gate;
+use super::service_addresses::Fenced;
 use super::xdp::XdpFilter;
 use crate::config::instance;
 use crate::observe::warnings::Warnings;
@@ -39,6 +40,7 @@ pub struct Netfilter {
     state_changed: Arc<Notify>,
     renewed: Arc<AtomicU64>,
     foreign: Arc<AtomicBool>,
+    pub(super) fenced: tokio::sync::watch::Receiver<Fenced>,
 }
 
 /// State that a previous run left in the kernel.
@@ -101,6 +103,8 @@ pub struct Shared {
     pub foreign: Arc<AtomicBool>,
     /// Time until which the renewed kernel lease is guaranteed to be valid. Reset to 0 when read.
     pub renewed: Arc<AtomicU64>,
+    /// The services' addresses on other interfaces, as of the last change to the rules.
+    pub fenced: tokio::sync::watch::Sender<Fenced>,
 }
 
 enum Request {
@@ -152,7 +156,7 @@ impl Netfilter {
         let state_changed = Arc::clone(&shared.state_changed);
         let (committed, commits) = async_mpsc::unbounded_channel();
         let (news, renewed) = (Arc::clone(&shared.check_queued), Arc::clone(&shared.renewed));
-        let foreign = Arc::clone(&shared.foreign);
+        let (foreign, fenced) = (Arc::clone(&shared.foreign), shared.fenced.subscribe());
         let (requests, inbox) = mpsc::channel();
         let (done, installed) = oneshot::channel();
         let to_itself = requests.clone();
@@ -168,7 +172,7 @@ impl Netfilter {
             }
         })?;
         let (leftover, lease) = installed.await.map_err(|_| thread_exited())?.map_err(Failure::failed)?;
-        Ok((Netfilter { requests, lease, state_changed, renewed, foreign }, leftover, commits))
+        Ok((Netfilter { requests, lease, state_changed, renewed, foreign, fenced }, leftover, commits))
     }
 
     /// Sets the kernel's slice states to exactly these. For slices that this host holds as a successor, packets from

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use onemac_core::delivery::{IpVersion, PerVersion};
-use onemac_decisions::delivery::return_path::{Baseline, Connectivity};
+use onemac_decisions::delivery::return_path::{Baseline, Connectivity, Missing};
 use onemac_decisions::delivery::versions;
 use parking_lot::Mutex;
 
@@ -21,6 +21,7 @@ pub struct ReturnPath {
     /// Whether a required route or address has been lost, for IPv4 and IPv6.
     lost: Arc<[AtomicBool; 2]>,
     next_hops: Arc<Mutex<Vec<IpAddr>>>,
+    ignores_default_route: Arc<AtomicBool>,
 }
 
 impl ReturnPath {
@@ -36,11 +37,19 @@ impl ReturnPath {
     ) {
         for (version, is_ipv6) in [(IpVersion::V4, false), (IpVersion::V6, true)] {
             let missing = baseline.check(clock::now(), version, *current.get(version), &self.next_hops());
-            let lost = missing.filter(|_| versions(vips).contains(&version));
+            let is_ignored =
+                missing == Some(Missing::DefaultRoute) && self.ignores_default_route.load(Ordering::Relaxed);
+            let lost = missing.filter(|_| !is_ignored && versions(vips).contains(&version));
             self.lost[place(version)].store(lost.is_some(), Ordering::Relaxed);
             let fault = |missing| ClientFault::ReturnPathLost { is_ipv6, interface: device.into(), missing };
             warnings.set(Slot::return_path(is_ipv6), lost.map(fault));
         }
+    }
+
+    /// Sets whether the default route may disappear. A route that needs one of a service's `addresses` exists only on the
+    /// active host, and a standby must remain able to take over.
+    pub(super) fn ignore_default_route(&self, is_ignored: bool) {
+        self.ignores_default_route.store(is_ignored, Ordering::Relaxed);
     }
 
     /// Sets the next hops of this host's routes through the service interface.

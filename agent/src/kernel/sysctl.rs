@@ -397,7 +397,7 @@ pub(super) fn read_value(file: &fs::File) -> io::Result<u32> {
     text.trim().parse().map_err(|_| io::Error::other(format!("expected a number, found `{}`", text.trim())))
 }
 
-fn write(path: &str, value: u32) -> Result<()> {
+pub(super) fn write(path: &str, value: u32) -> Result<()> {
     if let Some(device) = lro_device(path) {
         // A NIC may refuse LRO for reasons of its own, such as having joined a bridge. That must not fail the cleanup.
         if let Err(error) = ethtool::set_lro(device, value != 0) {

@@ -189,7 +189,7 @@ pub fn active_hosts<'a>(status: &'a Status, service: &Service) -> Vec<&'a str> {
 /// checks it, has hooks for it, or routes traffic through it.
 pub fn is_incidental(config: &ClusterConfig, service: &str) -> bool {
     let is_watched = |it: &onemac_config::Service| {
-        !it.check.is_empty() || !it.track_interfaces.is_empty() || !it.role_hooks.is_empty()
+        !it.check.is_empty() || !it.required_interfaces().is_empty() || !it.role_hooks.is_empty()
     };
     service == DEFAULT_SERVICE
         && !config.router

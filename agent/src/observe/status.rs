@@ -3,10 +3,12 @@
 //! It is published as JSON. Keys may be added but never renamed, because third-party tools depend
 //! on them (see docs/reference/status.md).
 
+mod address;
 mod fault;
 mod standing;
 mod state;
 
+pub use self::address::ServiceAddress;
 pub use self::fault::{Problem, Subject, Warning};
 pub use self::standing::{CheckState, Exclusion};
 pub use self::state::{ServiceMode, State};
@@ -332,6 +334,9 @@ pub struct Service {
     /// The service's VIPs, if it does not use all of them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub vips: Vec<IpAddr>,
+    /// The addresses on other interfaces that the active host has.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<ServiceAddress>,
     /// Whether this is a `default` service that only takes what the other services leave, such as ping.
     pub incidental: bool,
     /// With `mode: single`, this host's role: `active`, `standby`, `fault` or `stopped`.

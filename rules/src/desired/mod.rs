@@ -42,6 +42,7 @@ mod routed;
 mod routes;
 mod server_replies;
 mod service;
+mod service_addresses;
 mod sets;
 mod single_writer;
 mod slice_state;
@@ -82,6 +83,7 @@ pub(crate) use self::routes::HOLDERS;
 pub use self::routes::Route;
 pub use self::service::{Affinity, Service, SliceState};
 pub(crate) use self::service::{RELAYS, SLICES, kind_and_service};
+pub use self::service_addresses::ServiceAddress;
 pub use self::sets::RELAYED_RETENTION;
 pub use self::single_writer::ALIVE_PORT;
 use crate::model::*;
@@ -160,6 +162,8 @@ pub struct DesiredState {
     pub seed: u32,
     /// The services and the states of their slices.
     pub services: Vec<Service>,
+    /// The services' addresses on other interfaces.
+    pub addresses: Vec<ServiceAddress>,
     /// Services that are forwarded to real servers. All others are served locally.
     pub forwards: Vec<Forward>,
     /// Number of TCP connections per IP version whose real server can be stored, for direct routing
@@ -254,7 +258,8 @@ pub(crate) fn edits(from: &DesiredState, to: &DesiredState) -> Result<Vec<Vec<Ed
     for new in &to.services {
         let old = from.services.iter().find(|old| old.has_same_rules(new)).ok_or_else(|| new.name.clone())?;
         if old.slices != new.slices || old.routes != new.routes {
-            edits.push(service::edits(old, new).into_iter().chain(gateway::edit(to, old, new)).collect());
+            let slices = service::edits(old, new).into_iter().chain(gateway::edit(to, old, new));
+            edits.push(slices.chain(service_addresses::edits(to, old, new)).collect());
         }
     }
     edits.iter_mut().for_each(|edits| edits.retain(|edit| !edit.is_empty()));
@@ -321,6 +326,7 @@ impl<'a> Plan<'a> {
         chains.extend(self.hairpin_chains());
         chains.push(self.egress());
         chains.extend(self.mask());
+        chains.extend(self.service_address_chains());
         chains
     }
 
@@ -415,6 +421,7 @@ mod tests {
             slices: 16,
             seed: 7,
             services: vec![Service::catch_all("default", true).owning([1, 2])],
+            addresses: Vec::new(),
             forwards: Vec::new(),
             connections: 0,
             gateway: None,

@@ -14,7 +14,7 @@ pub(crate) const INTERNAL_INTERFACES: &str = "inside";
 /// Maximum number of internal interfaces. Any further ones remain blocked.
 pub const MAX_INTERNAL_INTERFACES: usize = 1024;
 const OTHER_INTERFACE: &str = "other_device";
-const ND_ADVERT: Value = Value::Named(136, "nd-neighbor-advert");
+pub(super) const ND_ADVERT: Value = Value::Named(136, "nd-neighbor-advert");
 
 impl Plan<'_> {
     /// Builds the inet table, which packets reach after the per-interface chains.

@@ -102,6 +102,7 @@ impl Plan<'_> {
         sets.extend(self.direct_sets());
         sets.extend(self.gateway_sets());
         sets.extend(self.remote_connection_sets());
+        sets.extend(self.service_address_maps());
         sets.push(self.lease());
         sets
     }

@@ -174,6 +174,7 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
                 gateway: None,
                 remote_connections,
                 lease,
+                addresses: Vec::new(),
                 longest_lease: Duration::from_secs(1 << 23),
                 token: token(),
             },

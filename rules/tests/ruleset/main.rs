@@ -18,6 +18,7 @@ mod marks;
 mod packets;
 mod probes;
 mod saved;
+mod service_addresses;
 mod services;
 mod slice_states;
 mod structure;

@@ -3,6 +3,7 @@
 //! They need root and Debian packages, so they are marked `#[ignore]`; `test-env/test --all` runs them. They are modules of
 //! one executable because linking one executable for each file took minutes.
 
+mod addresses;
 mod admin;
 mod anti_entropy;
 mod anycast;

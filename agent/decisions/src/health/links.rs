@@ -1,7 +1,8 @@
 //! Implements `track_interfaces`, and decides when a host that has lost a link gives up its existing connections.
 //!
 //! Connections normally stay on a host whose slices have moved, because their server may still be running. That is no
-//! use to clients once the host has lost a link that the service needs, or is a gateway without an uplink.
+//! use to clients once the host has lost a link that the service needs, or is a gateway without an uplink. The same
+//! goes for a gateway with `addresses`, because the replies follow those to the new host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,7 @@ const UPLINK_GRACE_INTERVALS: u32 = 2;
 #[derive(Default)]
 pub(super) struct TrackedLinks {
     /// The tracked interfaces of each service that has any.
-    services: BTreeMap<String, Vec<String>>,
+    services: BTreeMap<String, BTreeSet<String>>,
     /// The interfaces of this host whose link is up, or `None` if they are not known yet.
     up: Option<BTreeSet<String>>,
     /// Services that have lost a link, each with the name of the interface.
@@ -47,8 +48,8 @@ impl TrackedLinks {
 impl HealthTracker {
     /// Updates the tracked interfaces from the configuration, and returns the resulting inputs for the core.
     pub(super) fn sync_links(&mut self, config: &ClusterConfig) -> Vec<Input> {
-        let tracking = config.services.iter().filter(|service| !service.track_interfaces.is_empty());
-        self.links.services = tracking.map(|it| (it.name.clone(), it.track_interfaces.clone())).collect();
+        let required = config.services.iter().map(|it| (it.name.clone(), it.required_interfaces()));
+        self.links.services = required.filter(|(_, interfaces)| !interfaces.is_empty()).collect();
         self.links.update().into_iter().map(healthy_input).collect()
     }
 
@@ -88,7 +89,8 @@ impl HealthTracker {
         let leader = leader_of(config, name);
         let is_gateway = config.router && leader == leader_of(config, DEFAULT_SERVICE);
         let is_cut_off = |service: &&Service| {
-            self.links.lost.contains_key(&service.name) || is_gateway && self.has_lost_uplink(now, service)
+            self.links.lost.contains_key(&service.name)
+                || is_gateway && (!service.addresses.is_empty() || self.has_lost_uplink(now, service))
         };
         let linked = config.services.iter().filter(|service| leader_of(config, &service.name) == leader);
         linked.filter(is_cut_off).any(|service| node.peer_can_serve(&service.name))

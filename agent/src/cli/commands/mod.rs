@@ -222,7 +222,7 @@ fn clean(run_dir: &Path) -> Result<()> {
     crate::control::remove_sockets(run_dir);
     daemon::run_files::remove(run_dir, true);
     crate::director::saved::remove(run_dir);
-    let mut removed = Vec::new();
+    let mut removed = cleaned.addresses;
     if cleaned.device {
         removed
             .push(format!("interface {} and its addresses", crate::config::instance::names().vip_interface));

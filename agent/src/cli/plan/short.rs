@@ -23,6 +23,10 @@ impl Plan {
             row("gateway", &describe_interface(gateway));
             row("", &join_abbreviated(&gateway.addresses));
         }
+        for (service, addresses) in &self.addresses {
+            let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+            row("addresses", &format!("{} (while active for {service})", join_abbreviated(&addresses)));
+        }
         for (number, (service, by)) in self.forwarded_by.iter().enumerate() {
             row(if number == 0 { "forwarded" } else { "" }, &format!("{service}: {by}"));
         }
@@ -61,6 +65,18 @@ mod tests {
     use crate::cli::plan;
     use crate::config::secret::Secrets;
     use crate::director::initial_state;
+
+    #[test]
+    fn plans_list_addresses_on_other_interfaces() {
+        let config = onemac_config::parse("", include_str!("../../../../examples/nat-router.yaml")).unwrap();
+        let (host, secrets) = (&config.hosts[0], Secrets::parse(&"0".repeat(64)).unwrap());
+        let plan =
+            plan::plan(&config, host, Vec::new(), crate::director::initial_state(&config, host, &secrets));
+        assert!(plan.nft.contains("chain addresses_in_eth1"));
+        for text in [plan.to_text(), plan.to_short_text()] {
+            assert!(text.contains("203.0.113.80/24 on eth1"), "{text}");
+        }
+    }
 
     #[test]
     fn short_plan_fits_on_one_screen() {

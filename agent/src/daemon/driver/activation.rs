@@ -141,6 +141,7 @@ impl Driver {
             == (&before.vips, &setup::kernel_services(before), &self.context.host.interface)
             && setup::forwarded_services(config) == setup::forwarded_services(before)
             && wanted.prefixes == before.vip_prefixes
+            && wanted.addresses == setup::service_addresses(before)
             && wanted.gateway == setup::gateway(before)
     }
 

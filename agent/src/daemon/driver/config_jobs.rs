@@ -18,6 +18,7 @@ use super::activation::Ordered;
 use crate::config::secret::Secrets;
 use crate::config::setup;
 use crate::control::server::ReplySender;
+use crate::kernel::service_addresses::conflicts;
 use crate::storage::applied::{self, Previous};
 use crate::util::durable;
 use crate::util::error::{Failure, Result};
@@ -261,6 +262,7 @@ impl Driver {
 
 fn read(file: &Path, secret: &Path) -> Result<Files> {
     let (config, secrets) = (setup::load_config(file)?, Secrets::load(secret)?);
+    check_addresses(&config)?;
     Ok(Files { config, secrets, warnings: [file, secret].into_iter().filter_map(sync).collect() })
 }
 
@@ -273,9 +275,16 @@ fn replace(
     let refused = |why: Failure| Refusal::Failed(why.to_string());
     let config = setup::load_config_text(file, text).map_err(refused)?;
     let secrets = Secrets::load(secret).map_err(refused)?;
+    check_addresses(&config).map_err(refused)?;
     let (previous, mut warnings) = applied::replace(file, text, loaded)?;
     warnings.extend(sync(secret));
     Ok(DiskResult::Replaced(Files { config, secrets, warnings }, previous))
+}
+
+/// Rejects a configuration that lists one of this host's own addresses in a service's `addresses`.
+fn check_addresses(config: &ClusterConfig) -> Result<()> {
+    let addresses = setup::service_addresses(config);
+    crate::util::runtime::runtime()?.block_on(conflicts::ensure_none_on_this_host(&addresses))
 }
 
 /// `previous` is `None` if this agent has not stored `text`, and an error if it must not go back.

@@ -13,6 +13,7 @@ use onemac_checks::{drop_realtime_priority, run_role_hook};
 use onemac_config::{Keyword, Role};
 use onemac_decisions::roles::Transition;
 
+use crate::kernel::service_addresses::AddressKeeper;
 use crate::util::error::Result;
 use crate::util::files;
 use crate::util::runtime::{runtime, thread};
@@ -35,7 +36,11 @@ pub struct HookThread {
 
 impl HookThread {
     /// Starts the thread. If `continued` is set, also returns the roles whose hooks the previous agent has finished.
-    pub fn start(run_dir: &Path, continued: bool) -> Result<(Self, BTreeMap<String, Role>)> {
+    pub fn start(
+        run_dir: &Path,
+        addresses: AddressKeeper,
+        continued: bool,
+    ) -> Result<(Self, BTreeMap<String, Role>)> {
         let file = run_dir.join(FILE);
         if !continued {
             let _ = fs::remove_file(&file);
@@ -43,7 +48,7 @@ impl HookThread {
         let completed = Completed { roles: files::read(&file).unwrap_or_default(), file };
         let inherited = completed.parse();
         let ((queue, transitions), (report, finished)) = (channel(), channel());
-        thread("role-hooks", move || run_all(&transitions, &report, completed))?;
+        thread("role-hooks", move || run_all(&transitions, &report, &addresses, completed))?;
         Ok((HookThread { queue, finished, pending: VecDeque::new() }, inherited))
     }
 
@@ -67,13 +72,19 @@ impl HookThread {
     }
 }
 
-fn run_all(transitions: &Receiver<Transition>, report: &Sender<Finished>, mut completed: Completed) {
+fn run_all(
+    transitions: &Receiver<Transition>,
+    report: &Sender<Finished>,
+    addresses: &AddressKeeper,
+    mut completed: Completed,
+) {
     if let Err(error) = drop_realtime_priority() {
         tracing::warn!("role hooks will run at the agent's real-time priority: {error}");
     }
     for transition in transitions {
         let Transition { service, role, hooks, .. } = &transition;
         completed.set(service, None);
+        addresses.wait_until_settled(service);
         let mut failure = None;
         for hook in hooks {
             let runtime = runtime().map_err(|error| error.to_string());

@@ -20,6 +20,7 @@ use super::misdirected::MisdirectedTraffic;
 use super::watch::{Watch, unwatched};
 use super::{Committed, Leftover, Request, Routes, RulesState, Shared, Traces};
 use crate::kernel::connection_reset;
+use crate::kernel::service_addresses::{Fenced, look_up_interfaces};
 use crate::kernel::xdp::XdpFilter;
 use crate::observe::conditions::codes::host::RULES_NOT_INSTALLED;
 use crate::observe::conditions::codes::network::MISDIRECTED_TRAFFIC;
@@ -65,6 +66,7 @@ impl State {
         let mut rules = Rules::open()?.with_table_name(wanted.table);
         let mut local_dnat = LocalDnat::default();
         wanted.has_local_dnat = local_dnat.exists(&mut rules);
+        look_up_interfaces(&mut wanted.addresses);
         let left = if take_over { rules.read_back()? } else { None };
         let mut leftover = Leftover::default();
         let left_lease = left.as_ref().and_then(|left| left.lease);
@@ -122,6 +124,7 @@ impl State {
             local_dnat,
         };
         state.await_renewal();
+        state.publish_addresses();
         Ok((state, leftover))
     }
 
@@ -212,7 +215,8 @@ impl State {
 
     fn rebase(&mut self, mut wanted: DesiredState, sources: &Sources) -> bool {
         take_priority_for(&wanted);
-        let installed = self.refused.is_none().then(|| ruleset(&self.wanted));
+        let is_known = self.refused.is_none() && !look_up_interfaces(&mut self.wanted.addresses);
+        let installed = is_known.then(|| ruleset(&self.wanted));
         for service in &mut wanted.services {
             service.slices = inherited(&self.wanted.services, service, sources.get(&service.name));
             inherit_routes(&self.wanted.services, service, sources.get(&service.name));
@@ -333,6 +337,7 @@ impl State {
         match unwatched(self.watch.as_ref(), || act(&mut self.rules, &self.wanted)) {
             Ok(true) => {
                 self.sieve.sync(&self.wanted);
+                self.publish_addresses();
                 true
             }
             Ok(false) => self.install(),
@@ -359,8 +364,13 @@ impl State {
         self.await_renewal();
     }
 
+    fn publish_addresses(&self) {
+        let now = Fenced::new(&self.wanted, self.refused.is_none());
+        self.shared.fenced.send_if_modified(|known| std::mem::replace(known, now) != *known);
+    }
+
     fn check(&mut self) {
-        if self.refused.is_some() {
+        if self.refused.is_some() || look_up_interfaces(&mut self.wanted.addresses) {
             self.install();
             return;
         }
@@ -449,6 +459,7 @@ impl State {
         &mut self,
         how: impl FnOnce(&mut Rules, &Ruleset) -> std::result::Result<(), Error>,
     ) -> bool {
+        look_up_interfaces(&mut self.wanted.addresses);
         let wanted = DesiredState { lease: self.lease.lease(), ..self.wanted.clone() };
         self.sieve.prepare(&self.wanted);
         let outcome = unwatched(self.watch.as_ref(), || how(&mut self.rules, &ruleset(&wanted)));
@@ -470,6 +481,7 @@ impl State {
         let fault = refused.clone().map(|error| KernelFault::RulesNotInstalled { error });
         self.shared.warnings.set(&RULES_NOT_INSTALLED, fault);
         self.refused = refused;
+        self.publish_addresses();
         if turns {
             self.shared.state_changed.notify_one();
         }
@@ -620,6 +632,7 @@ mod tests {
             slices: 16,
             seed: 1,
             services: Vec::new(),
+            addresses: Vec::new(),
             forwards: Vec::new(),
             connections: 0,
             gateway: None,

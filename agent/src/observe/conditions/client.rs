@@ -11,6 +11,7 @@ use onemac_decisions::delivery::return_path::Missing;
 use onemac_rules::MacAddr;
 use serde::{Deserialize, Serialize};
 
+use super::address::AddressFault;
 use super::codes::{Code, host, network, service};
 use super::firewall::FirewallFault;
 use super::probe::relay;
@@ -79,6 +80,7 @@ pub enum ClientFault {
     TrafficNotMoved {
         is_relayed: bool,
     },
+    ServiceAddress(AddressFault),
 }
 
 /// The reason why an interface cannot use IPv6.
@@ -105,6 +107,7 @@ impl ClientFault {
             Self::InboundLoss | Self::LossFrom { .. } => &network::PACKET_LOSS,
             Self::Misdirected { .. } => &network::MISDIRECTED_TRAFFIC,
             Self::ReversePathFilter { .. } => &network::REVERSE_PATH_FILTER,
+            Self::ServiceAddress(_) => &service::SERVICE_ADDRESS_FAILED,
             Self::VipConflict(_) => &network::VIP_CONFLICT,
             Self::ReturnPathLost { .. } => &network::RETURN_PATH_LOST,
             Self::RoleHookFailed { .. } => &service::ROLE_HOOK_FAILED,
@@ -180,6 +183,7 @@ impl ClientFault {
                      {interface}"
                 ),
             ),
+            Self::ServiceAddress(fault) => fault.text(),
             Self::VipConflict(conflict) => Text::new(
                 conflict.to_string(),
                 "remove the VIP from that interface, because it draws clients away from the cluster",

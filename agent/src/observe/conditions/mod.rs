@@ -13,6 +13,7 @@
 //! - `health` decodes the reason why a service is considered unhealthy.
 //! - `reference` renders the table for the terminal and for the manual.
 
+mod address;
 mod client;
 pub mod codes;
 pub mod event;
@@ -33,6 +34,7 @@ use onemac_core::node::HoldReason;
 
 pub use onemac_core::unhealthy::Unhealthy;
 
+pub use self::address::AddressFault;
 pub use self::client::{ClientFault, Ipv6Fault, LocalConflict};
 pub use self::codes::Code;
 use self::codes::{cluster, config, network, service};

@@ -92,7 +92,7 @@ mod tests {
     use onemac_decisions::delivery::relay::Cause;
     use onemac_decisions::delivery::return_path::Missing;
 
-    use super::super::{FirewallFault, Ipv6Fault, LocalConflict, Traffic};
+    use super::super::{AddressFault, FirewallFault, Ipv6Fault, LocalConflict, Traffic};
     use super::*;
 
     #[test]
@@ -113,7 +113,7 @@ mod tests {
         };
         let lost = |missing| ReturnPathLost { is_ipv6: true, interface: name(), missing };
         let dropped = |cause| RelayedPacketsDropped { cause, hosts: vec![name()], services: Vec::new() };
-        let cases: [(ClientFault, &[u8]); 24] = [
+        let cases: [(ClientFault, &[u8]); 25] = [
             (Ipv6Unavailable(Ipv6Fault::SmallMtu { interface: name(), mtu: 100 }), b"\0\0\x01e\x64"),
             (Ipv6Unavailable(Ipv6Fault::Disabled { interface: name() }), b"\0\x01\x01e"),
             (ConntrackFull { max: 128 }, b"\x01\x80\x01"),
@@ -156,6 +156,7 @@ mod tests {
             (dropped(Cause::TcpBlocked), b"\x0c\x02\x01\x01e\0"),
             (dropped(Cause::StatefulFirewall), b"\x0c\x03\x01\x01e\0"),
             (TrafficNotMoved { is_relayed: true }, b"\x0d\x01"),
+            (ServiceAddress(AddressFault::NotUpdated { error: name() }), b"\x0e\x03\x01e"),
         ];
         for (fault, bytes) in cases {
             assert_eq!(fault.encode(), bytes, "{fault:?}");

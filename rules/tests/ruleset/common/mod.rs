@@ -3,6 +3,7 @@
 #![allow(dead_code)]
 #![allow(clippy::unwrap_used)] // clippy takes only functions marked #[test] for tests
 
+pub mod addresses;
 pub mod frame;
 pub mod lab;
 pub mod link;
@@ -93,6 +94,7 @@ pub fn wanted(vips: &[&str]) -> DesiredState {
         slices: 64,
         seed: 0x5eed_0dec,
         services: vec![catch_all().owning((0..64).step_by(3))],
+        addresses: Vec::new(),
         forwards: Vec::new(),
         gateway: None,
         serves_directors: false,
@@ -222,6 +224,11 @@ pub fn gateway() -> Gateway {
 pub fn create_interfaces(wanted: &DesiredState) {
     let pair =
         |one: &str, other: &str| run("ip", &["link", "add", one, "type", "veth", "peer", "name", other]);
+    let others: BTreeSet<_> =
+        wanted.addresses.iter().filter(|it| it.index.is_some()).map(|it| &it.interface).collect();
+    for (n, name) in others.into_iter().enumerate() {
+        pair(name, &format!("other{n}"));
+    }
     if wanted.second_mask {
         pair(&wanted.macvlan, "behind");
     }
@@ -309,6 +316,7 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                 ..wanted(&["192.0.2.53"])
             },
         ),
+        ("service-addresses", addresses::example()),
         (
             "bridge",
             DesiredState {

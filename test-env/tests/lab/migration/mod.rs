@@ -6,6 +6,7 @@ mod cutover;
 mod probe;
 mod rehearsal;
 mod setups;
+mod two_networks;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -41,7 +41,9 @@ pub fn lines(status: &Status, verbose: bool) -> Vec<String> {
         parts.push([heading.clone()].into_iter().chain(header.into_iter().chain(rows).map(line)).collect());
     }
     parts.extend(
-        [remaining_traffic(status), real_servers(status)].into_iter().filter(|lines| !lines.is_empty()),
+        [addresses(status), remaining_traffic(status), real_servers(status)]
+            .into_iter()
+            .filter(|lines| !lines.is_empty()),
     );
     parts.join(&String::new())
 }
@@ -95,6 +97,15 @@ fn cells(status: &Status, (standing, hosts): &Row<'_>, services: &[&Service]) ->
     };
     let share = if standing.percent > 0 { format!("{} %", standing.percent) } else { "-".into() };
     [names, standing.role.to_string(), share, packet_rate(hosts, services), standing.health_with_remark()]
+}
+
+/// Lists the addresses that services have on other interfaces.
+fn addresses(status: &Status) -> Vec<String> {
+    let line = |service: &Service| {
+        let all: Vec<String> = service.addresses.iter().map(ToString::to_string).collect();
+        format!("Addresses that move with service {}: {}", service.name, join_abbreviated(&all))
+    };
+    status.services.iter().filter(|service| !service.addresses.is_empty()).map(line).collect()
 }
 
 /// Says where the traffic goes that the tables do not cover.

@@ -29,6 +29,13 @@ codes! {
         "Fix the cause. On a host that is serving, `onemac restart` then runs the hooks again. Otherwise run the command \
          by hand. The warning is cleared when the service's hooks next succeed.";
 
+    SERVICE_ADDRESS_FAILED "service-address-failed" ["addresses"]
+        "An address on another interface does not work"
+        "Another machine or another program on this host uses one of a service's `addresses`, or the agent cannot add or \
+         remove it. Clients of that address may get no reply. The service does not fail over because of this."
+        "The warning names the address and the cause. Look for a keepalived that is still running, and for the address \
+         in the host's own network configuration.";
+
     SERVER_SETUP "server-setup" []
         "A local server or setting does not suit the VIP"
         "A server on this host is not listening on the VIP or would reply from the wrong source address, or a \

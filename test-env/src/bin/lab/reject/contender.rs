@@ -209,6 +209,7 @@ pub fn desired_state(services: Vec<Service>) -> DesiredState {
         slices: SLICES,
         seed: 0x5eed_0dec,
         services,
+        addresses: Vec::new(),
         forwards: Vec::new(),
         gateway: None,
         serves_directors: false,

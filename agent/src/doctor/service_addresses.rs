@@ -1,0 +1,83 @@
+//! Checks that this host could take over the addresses that the services have on other interfaces.
+
+use std::net::IpAddr;
+
+use onemac_config::Service;
+use onemac_rules::{DesiredState, ServiceAddress};
+
+use super::{Report, Site, keepalived};
+use crate::config::instance::names;
+use crate::kernel::link::Links;
+use crate::kernel::service_addresses::conflicts;
+use crate::kernel::sysctl;
+use crate::observe::conditions::{AddressFault, Text};
+use crate::util::error::Result;
+
+pub async fn check(report: &mut Report, site: &Site<'_>, links: &Links, wanted: &DesiredState) {
+    let may_serve = |service: &Service| {
+        service.hosts.is_empty() || service.hosts.iter().any(|it| it.name == site.host.name)
+    };
+    for entry in wanted.addresses.iter().filter(|it| site.config.service(&it.service).is_some_and(may_serve))
+    {
+        check_interface(report, links, entry).await;
+    }
+    // A running agent reports conflicts itself.
+    if site.agent.is_some() || wanted.addresses.is_empty() {
+        return;
+    }
+    let addresses: Vec<IpAddr> = wanted.addresses.iter().map(|it| it.address).collect();
+    let why = "the agent does not start while something else uses one of them";
+    match find_conflicts(links, wanted).await {
+        Ok(found) if found.is_empty() => {
+            report.good("no conflict was found for the services' `addresses`", why)
+        }
+        Ok(_) if keepalived::manages(&addresses) => {
+            report.good("the services' `addresses` are in use, as is expected while keepalived runs", why);
+        }
+        Ok(found) => {
+            for Text { what, advice } in found.iter().map(AddressFault::text) {
+                report.bad(what, why, advice);
+            }
+        }
+        Err(error) => report.note(
+            "the services' `addresses` were not checked for conflicts",
+            error.to_string(),
+            "run `onemac doctor` as root",
+        ),
+    }
+}
+
+async fn find_conflicts(links: &Links, wanted: &DesiredState) -> Result<Vec<AddressFault>> {
+    let mut found = conflicts::on_this_host(&wanted.addresses).await?;
+    // If this host serves the VIPs, nobody replies for them, although a peer may be active for the addresses.
+    if !links.exists(&names().vip_interface).await? {
+        found.extend(conflicts::before_start(wanted).await?);
+    }
+    Ok(found)
+}
+
+async fn check_interface(report: &mut Report, links: &Links, entry: &ServiceAddress) {
+    let ServiceAddress { service, interface: name, address, .. } = entry;
+    let why = format!("the active host of service {service} needs {entry}");
+    let lacks_ipv6 = || !sysctl::read(&format!("net/ipv6/conf/{name}/disable_ipv6")).is_ok_and(|it| it == 0);
+    match links.by_name(name).await {
+        Err(error) => report.note(format!("{name} was not checked"), error.to_string(), "check `ip link`"),
+        Ok(None) => report.bad(
+            format!("there is no interface {name} on this host"),
+            why,
+            "create it, or correct `addresses`; the interface must have the same name on every host",
+        ),
+        Ok(Some(interface)) if !interface.up => {
+            report.bad(format!("{name} is down"), why, format!("run `ip link set {name} up`"))
+        }
+        Ok(Some(interface)) if !interface.carrier => {
+            report.bad(format!("{name} has no carrier"), why, "check the cable and the switch port")
+        }
+        Ok(Some(_)) if address.is_ipv6() && lacks_ipv6() => {
+            let Text { what, advice } =
+                AddressFault::Ipv6Disabled { address: *address, interface: name.clone() }.text();
+            report.bad(what, why, advice);
+        }
+        Ok(Some(_)) => report.good(format!("{name} is ready for the address {address}"), why),
+    }
+}

@@ -1,0 +1,144 @@
+//! Sends gratuitous ARP and unsolicited neighbour advertisements for the addresses that this host has taken over.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::IpAddr;
+
+use netlink_packet_route::link::InfoKind;
+use onemac_core::time::Time;
+use onemac_decisions::arp_budget::{ArpBudget, BACKGROUND, ROUTER_PROBES, SERIES};
+use onemac_decisions::relay::Announcer;
+use onemac_rules::MacAddr;
+
+use crate::kernel::discovery::{announcement, with_router_flag};
+use crate::kernel::link::Interface;
+use crate::kernel::packet::PacketSocket;
+use crate::kernel::{arp_budget, sysctl};
+
+/// An Ethernet interface that has a carrier.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Sender {
+    index: u32,
+    name: String,
+    mac: MacAddr,
+    /// Identifies the switch port, unless it is that of the service interface.
+    other_port: Option<u32>,
+}
+
+impl Sender {
+    pub(super) fn new(interface: &Interface, service: Option<&Interface>) -> Option<Self> {
+        let port = |it: &Interface| it.lower.filter(|_| it.kind == Some(InfoKind::Vlan)).unwrap_or(it.index);
+        let mac = interface.mac.filter(|_| interface.carrier)?;
+        let other_port = Some(port(interface)).filter(|it| Some(*it) != service.map(port));
+        Some(Sender { index: interface.index, name: interface.name.clone(), mac, other_port })
+    }
+
+    fn announce(&self, address: IpAddr, sockets: &mut BTreeMap<u32, PacketSocket>) -> io::Result<()> {
+        let socket = match sockets.entry(self.index) {
+            Entry::Occupied(open) => open.into_mut(),
+            Entry::Vacant(missing) => missing.insert(PacketSocket::open(self.index, 0)?),
+        };
+        // The kernel's own advertisements follow the same setting.
+        let is_router =
+            sysctl::read(&format!("net/ipv6/conf/{}/forwarding", self.name)).is_ok_and(|it| it != 0);
+        let frame = announcement(self.mac, address, self.mac).and_then(|it| with_router_flag(it, is_router));
+        socket.send(&frame.unwrap_or_default())
+    }
+}
+
+/// The announcements that have yet to be sent.
+#[derive(Default)]
+pub(super) struct Announcements {
+    schedules: BTreeMap<IpAddr, (Sender, Announcer)>,
+    /// The addresses that are due, in the order in which they get the ARP budget.
+    queue: VecDeque<IpAddr>,
+    /// The ARP budgets of the other switch ports.
+    budgets: BTreeMap<u32, ArpBudget>,
+}
+
+impl Announcements {
+    /// Sets the addresses that this host has. Those that are new, or whose interface has changed, are announced.
+    pub(super) fn set(&mut self, now: Time, held: BTreeMap<IpAddr, Sender>) {
+        self.schedules.retain(|address, (sender, _)| held.get(address) == Some(sender));
+        for (address, sender) in held {
+            if let Entry::Vacant(new) = self.schedules.entry(address) {
+                new.insert((sender, Announcer::default())).1.restart(now);
+            }
+        }
+    }
+
+    /// Announces everything again, because the neighbours may have learned another MAC address.
+    pub(super) fn restart(&mut self, now: Time) {
+        for (_, schedule) in self.schedules.values_mut() {
+            schedule.restart(now);
+        }
+    }
+
+    pub(super) fn are_pending(&self) -> bool {
+        !self.queue.is_empty() || self.schedules.values().any(|(_, schedule)| schedule.is_running())
+    }
+
+    pub(super) fn send_due(&mut self, now: Time) {
+        let mut sockets = BTreeMap::new();
+        for (address, sender) in self.take_due(now) {
+            // The rules drop the frame if the lease has expired, and the interface may just have gone down.
+            if let Err(error) = sender.announce(address, &mut sockets) {
+                tracing::debug!("cannot announce {address} on {}: {error}", sender.name);
+            }
+        }
+    }
+
+    fn take_due(&mut self, now: Time) -> Vec<(IpAddr, Sender)> {
+        for (address, (_, schedule)) in &mut self.schedules {
+            if schedule.poll(now) && !self.queue.contains(address) {
+                self.queue.push_back(*address);
+            }
+        }
+        let mut due = Vec::new();
+        for address in std::mem::take(&mut self.queue) {
+            let Some((sender, _)) = self.schedules.get(&address) else { continue };
+            let may_send = match sender.other_port {
+                _ if address.is_ipv6() => true,
+                Some(port) => self.budgets.entry(port).or_default().spend(now, BACKGROUND + ROUTER_PROBES),
+                None => arp_budget::try_spend(SERIES),
+            };
+            if may_send {
+                due.push((address, sender.clone()));
+            } else {
+                self.queue.push_back(address);
+            }
+        }
+        due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn interface(index: u32) -> Interface {
+        Interface { index, mac: Some(MacAddr([2; 6])), carrier: true, ..Interface::default() }
+    }
+
+    #[test]
+    fn every_address_is_announced_before_any_is_repeated() {
+        let mut announcements = Announcements::default();
+        let held = (1..=12).map(|n| ([203, 0, 113, n].into(), Sender::new(&interface(3), None).unwrap()));
+        announcements.set(Time::from_millis(0), held.collect());
+        let [first, early, second] = [0, 500, 1100].map(|ms| announcements.take_due(Time::from_millis(ms)));
+        assert_eq!((first.len(), early.len()), (9, 0));
+        assert_eq!(first.into_iter().chain(second).take(12).collect::<BTreeMap<_, _>>().len(), 12);
+        announcements.set(Time::from_millis(2000), BTreeMap::new());
+        assert_eq!(announcements.take_due(Time::from_millis(3000)), []);
+        assert!(!announcements.are_pending());
+    }
+
+    #[test]
+    fn vlans_share_the_budget_of_their_port() {
+        let vlan =
+            |index, lower| Interface { kind: Some(InfoKind::Vlan), lower: Some(lower), ..interface(index) };
+        let port = |it| Sender::new(&it, Some(&vlan(10, 2))).unwrap().other_port;
+        assert_eq!([vlan(11, 2), interface(2), vlan(12, 3)].map(port), [None, None, Some(3)]);
+    }
+}

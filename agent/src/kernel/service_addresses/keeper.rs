@@ -1,0 +1,267 @@
+//! The task that gives the interfaces exactly those addresses for which the rules make this host active.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use nix::errno::Errno;
+use onemac_rules::ServiceAddress;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+
+use super::announcements::{Announcements, Sender};
+use super::inventory::Inventory;
+use super::{Fenced, conflicts, look_up_interfaces};
+use crate::kernel::Kernel;
+use crate::kernel::link::Events;
+use crate::observe::conditions::codes::service::SERVICE_ADDRESS_FAILED;
+use crate::observe::conditions::{AddressFault, ClientFault};
+use crate::observe::events::{Kind, NewEvent};
+use crate::util::clock;
+use crate::util::error::Result;
+
+/// Interval between full checks, which are needed because notifications can be lost.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the schedule and the ARP budget are consulted while announcements are pending.
+const ANNOUNCEMENT_POLL: Duration = Duration::from_millis(50);
+/// The active host probes one of its addresses after each such pause.
+const PROBE_PAUSE: Duration = Duration::from_secs(3);
+/// Time after which a check is abandoned, and hooks run without having waited for it.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A handle to the task, which ends when the last handle is dropped.
+#[derive(Clone)]
+pub struct AddressKeeper {
+    requests: mpsc::UnboundedSender<Request>,
+    fenced: watch::Receiver<Fenced>,
+}
+
+enum Request {
+    /// Reply once the addresses match all slice changes that have been requested so far.
+    Settle(std::sync::mpsc::Sender<()>),
+    Announce,
+}
+
+impl AddressKeeper {
+    /// Starts the task. Even if no address is configured, it removes those that a previous agent has left.
+    pub fn spawn(kernel: &Arc<Kernel>) -> Self {
+        let (requests, inbox) = mpsc::unbounded_channel();
+        let fenced = kernel.netfilter.fenced.clone();
+        let task = Task {
+            kernel: Arc::clone(kernel),
+            fenced: fenced.borrow().clone(),
+            held: Vec::new(),
+            withheld: BTreeSet::new(),
+            conflicts: BTreeMap::new(),
+            probe: JoinSet::new(),
+            probe_count: 0,
+            announcements: Announcements::default(),
+        };
+        kernel.links.runtime.spawn(task.run(inbox, fenced.clone()));
+        AddressKeeper { requests, fenced }
+    }
+
+    /// Blocks until the addresses of a service have followed its slices.
+    pub fn wait_until_settled(&self, service: &str) {
+        if !self.fenced.borrow().all.iter().any(|it| it.service == service) {
+            return;
+        }
+        let (done, settled) = std::sync::mpsc::channel();
+        let _ = self.requests.send(Request::Settle(done));
+        if settled.recv_timeout(TIMEOUT).is_err() {
+            tracing::warn!(
+                "the addresses of service {service} have not been updated yet; its hooks run regardless"
+            );
+        }
+    }
+
+    /// Announces this host's addresses again.
+    pub fn announce(&self) {
+        let _ = self.requests.send(Request::Announce);
+    }
+}
+
+impl Kernel {
+    /// Returns whether this host is active for a service that has addresses on other interfaces.
+    pub fn has_service_addresses(&self) -> bool {
+        !self.netfilter.fenced.borrow().active.is_empty()
+    }
+}
+
+struct Task {
+    kernel: Arc<Kernel>,
+    fenced: Fenced,
+    /// The addresses that the interfaces had after the last check.
+    held: Vec<ServiceAddress>,
+    /// Addresses that another machine had when a reload introduced them. They are added once they are free.
+    withheld: BTreeSet<IpAddr>,
+    /// The active addresses for which another machine replied to the last probe.
+    conflicts: BTreeMap<IpAddr, AddressFault>,
+    /// The next probe, which yields its address and its result.
+    probe: JoinSet<(IpAddr, Result<Vec<AddressFault>>)>,
+    probe_count: usize,
+    announcements: Announcements,
+}
+
+impl Task {
+    async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Request>, mut rules: watch::Receiver<Fenced>) {
+        let mut tick = interval(CHECK_INTERVAL);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut events, mut is_idle) = (None, false);
+        loop {
+            events = if is_idle { None } else { events.or_else(|| Events::open().ok()) };
+            let indexes: Vec<u32> = self.fenced.all.iter().filter_map(|it| it.index).collect();
+            let names: Vec<&str> = self.fenced.all.iter().map(|it| it.interface.as_str()).collect();
+            let mut waiting = None;
+            tokio::select! {
+                _ = tick.tick(), if !is_idle => {}
+                Ok(()) = rules.changed() => {}
+                Some(is_open) = OptionFuture::from(events.as_mut().map(|it| it.wait_for_change(&indexes, &names))) => {
+                    events.take_if(|_| !is_open);
+                }
+                Some(Ok((address, Ok(mut found)))) = self.probe.join_next() => self.record_probe(address, found.pop()),
+                () = sleep(ANNOUNCEMENT_POLL), if self.announcements.are_pending() => {
+                    self.announcements.send_due(clock::now());
+                    continue;
+                }
+                request = inbox.recv() => match request {
+                    None => return,
+                    Some(Request::Announce) => self.announcements.restart(clock::now()),
+                    Some(Request::Settle(done)) => {
+                        self.kernel.netfilter.finish().await;
+                        waiting = Some(done);
+                    }
+                },
+            }
+            self.follow(&mut rules).await;
+            is_idle = self.check().await && self.fenced.all.is_empty();
+            if let Some(done) = waiting {
+                let _ = done.send(());
+            }
+        }
+    }
+
+    /// Adopts the current state of the rules.
+    async fn follow(&mut self, rules: &mut watch::Receiver<Fenced>) {
+        if look_up_interfaces(&mut self.fenced.all.clone()) {
+            // This gives a new interface its chains. If it fails, no address is active.
+            let _ = self.kernel.netfilter.check().await;
+        }
+        let fenced = rules.borrow_and_update().clone();
+        self.kernel.return_path.ignore_default_route(!fenced.all.is_empty());
+        if fenced == self.fenced {
+            return;
+        }
+        // The probe in progress may get its reply from the new active host.
+        self.probe = JoinSet::new();
+        // A takeover does not wait for a probe, which a switch with ARP suppression may answer for the failed host.
+        let mut new = fenced.active.clone();
+        new.retain(|entry| !self.fenced.all.iter().any(|known| known.address == entry.address));
+        for fault in probe(&self.kernel, &new).await.unwrap_or_default() {
+            if let AddressFault::OnOtherMachine { address, .. } = fault {
+                self.withheld.insert(address);
+                self.conflicts.insert(address, fault);
+            }
+        }
+        self.conflicts.retain(|address, _| fenced.active.iter().any(|it| it.address == *address));
+        self.withheld.retain(|address| self.conflicts.contains_key(address));
+        self.fenced = fenced;
+    }
+
+    /// Updates the addresses and the warning. Returns whether there is no fault.
+    async fn check(&mut self) -> bool {
+        let kernel = Arc::clone(&self.kernel);
+        // The lock keeps this task from adding an address during the teardown.
+        let path = kernel.path.lock().await;
+        if path.torn_down {
+            return true;
+        }
+        let result = timeout(TIMEOUT, self.reconcile(&path.service.name)).await;
+        let result = result.unwrap_or_else(|_| Err(failed!("the kernel has not replied")));
+        let fault =
+            result.unwrap_or_else(|error| Some(AddressFault::NotUpdated { error: error.to_string() }));
+        let fault = fault.or_else(|| self.conflicts.values().next().cloned());
+        let is_ok = fault.is_none();
+        kernel.warnings.set(&SERVICE_ADDRESS_FAILED, fault.map(ClientFault::ServiceAddress));
+        self.announcements.send_due(clock::now());
+        self.schedule_probe();
+        is_ok
+    }
+
+    /// Removes and adds addresses, and returns the first fault.
+    async fn reconcile(&mut self, service_interface: &str) -> Result<Option<AddressFault>> {
+        let inventory = Inventory::read().await?;
+        let removed = inventory.remove_except(&self.fenced.active).await;
+        for address in removed.iter().flatten() {
+            tracing::info!("removed the {address}");
+        }
+        let mut fault = self.fenced.all.iter().find_map(|entry| inventory.local_conflict(entry));
+        let (before, mut senders) = (std::mem::take(&mut self.held), BTreeMap::new());
+        for entry in &self.fenced.active {
+            // A missing link makes the service unhealthy, which has its own warning.
+            let interface = inventory.interface(&entry.interface);
+            let Some(interface) = interface.filter(|it| it.up && Some(it.index) == entry.index) else {
+                continue;
+            };
+            if self.withheld.contains(&entry.address) {
+                continue;
+            }
+            if !inventory.has(entry) && inventory.local_conflict(entry).is_none() {
+                if let Err(errno) = inventory.add(entry, interface.index).await {
+                    fault = fault.or(Some(not_added(entry, errno)));
+                    continue;
+                }
+                if before.contains(entry) {
+                    let what =
+                        format!("another program removed the address {entry}; the agent has restored it");
+                    self.kernel.warnings.events().emit(NewEvent::warning(Kind::Repaired, what));
+                } else {
+                    tracing::info!("added the address {entry}");
+                }
+            }
+            self.held.push(entry.clone());
+            let sender = Sender::new(interface, inventory.interface(service_interface));
+            senders.extend(sender.map(|sender| (entry.address, sender)));
+        }
+        self.announcements.set(clock::now(), senders);
+        removed.map(|_| fault)
+    }
+
+    fn schedule_probe(&mut self) {
+        let active = &self.fenced.active;
+        if active.is_empty() || !self.probe.is_empty() {
+            return;
+        }
+        let (kernel, entry) = (Arc::clone(&self.kernel), active[self.probe_count % active.len()].clone());
+        self.probe_count += 1;
+        self.probe.spawn(async move {
+            sleep(PROBE_PAUSE).await;
+            (entry.address, probe(&kernel, &[entry]).await)
+        });
+    }
+
+    fn record_probe(&mut self, address: IpAddr, conflict: Option<AddressFault>) {
+        if let Some(conflict) = conflict {
+            self.conflicts.insert(address, conflict);
+        } else if self.conflicts.remove(&address).is_some() {
+            self.withheld.remove(&address);
+            self.announcements.restart(clock::now());
+        }
+    }
+}
+
+async fn probe(kernel: &Kernel, addresses: &[ServiceAddress]) -> Result<Vec<AddressFault>> {
+    let wanted = kernel.path.lock().await.wanted.clone();
+    conflicts::probe(&wanted, addresses).await
+}
+
+fn not_added(entry: &ServiceAddress, errno: Errno) -> AddressFault {
+    if errno == Errno::EACCES && entry.address.is_ipv6() {
+        AddressFault::Ipv6Disabled { address: entry.address, interface: entry.interface.clone() }
+    } else {
+        AddressFault::NotUpdated { error: format!("cannot add {entry}: {}", errno.desc()) }
+    }
+}

@@ -1,0 +1,52 @@
+//! The addresses that a `mode: single` service has on other interfaces.
+//!
+//! The rules decide whether this host may use an address, and the interfaces follow them. The netfilter thread publishes
+//! what it has installed as [`Fenced`], and the task in `keeper` then adds, announces and removes the addresses. Safety
+//! does not depend on that task, which can wait for the kernel's lock for seconds.
+
+mod announcements;
+pub mod conflicts;
+mod inventory;
+mod keeper;
+
+use std::path::Path;
+
+use nix::net::if_::if_nametoindex;
+use onemac_rules::{DesiredState, ServiceAddress};
+
+use self::inventory::Inventory;
+pub use self::keeper::AddressKeeper;
+use crate::util::error::Result;
+
+/// The addresses that the rules cover.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Fenced {
+    all: Vec<ServiceAddress>,
+    /// Those for which this host is active.
+    active: Vec<ServiceAddress>,
+}
+
+impl Fenced {
+    /// Without its rules, a host is active for no address.
+    pub(super) fn new(wanted: &DesiredState, is_installed: bool) -> Self {
+        let active = wanted.addresses.iter().filter(|it| is_installed && wanted.is_active_for(it));
+        Fenced { all: wanted.addresses.clone(), active: active.cloned().collect() }
+    }
+}
+
+/// Updates the index of each address's interface, and returns whether one has changed.
+pub(super) fn look_up_interfaces(addresses: &mut [ServiceAddress]) -> bool {
+    let mut has_changed = false;
+    for ServiceAddress { interface, index, .. } in addresses {
+        // The kernel runs modprobe whenever it is asked for the index of a missing interface.
+        let exists = Path::new("/proc/sys/net/ipv4/conf").join(interface.as_str()).exists();
+        let found = exists.then(|| if_nametoindex(interface.as_str()).ok()).flatten();
+        has_changed |= std::mem::replace(index, found) != found;
+    }
+    has_changed
+}
+
+/// Removes every address that an agent of this instance has added, and returns their descriptions.
+pub(super) async fn remove_all() -> Result<Vec<String>> {
+    Inventory::read().await?.remove_except(&[]).await
+}

@@ -1,0 +1,16 @@
+# An active/standby NAT router. The LAN uses 192.0.2.1 as its default gateway, and the public address on eth1 moves with it.
+# Both hosts need IP forwarding and the NAT rule from docs/how-to/several-networks.md.
+
+cluster: router
+secret_file: secret.key
+vips: [192.0.2.1]
+router: true
+hosts:
+  - { name: fw1, gossip: "192.0.2.2:7953", interface: eth0 }
+  - { name: fw2, gossip: "192.0.2.3:7953", interface: eth0 }
+services:
+  - name: default
+    mode: single
+    track: always
+    addresses:
+      - { address: 203.0.113.80/24, interface: eth1 }
