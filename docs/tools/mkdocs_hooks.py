@@ -13,6 +13,7 @@ PROJECT_PAGES = {
     "Changelog": "CHANGELOG.md",
     "Contributing": "CONTRIBUTING.md",
     "Security policy": "SECURITY.md",
+    "Test commands": "test-env/README.md",
     "Fuzzing": "fuzz/README.md",
 }
 PAGES = ["README.md", *PROJECT_PAGES.values(), "docs/**/*.md"]
