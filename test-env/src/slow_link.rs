@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use nix::libc;
-use onemac_testkit::Rng;
 use onemac_testkit::inject::packet_socket;
 use parking_lot::Mutex;
 use socket2::Socket;
@@ -21,8 +20,6 @@ use crate::netns::Netns;
 pub struct Delay {
     /// Fixed delay for every frame.
     pub latency: Duration,
-    /// Maximum additional delay, which varies from frame to frame.
-    pub jitter: Duration,
     /// Interval at which queued frames are delivered in a burst. If it is zero, each frame is delivered individually.
     pub burst: Duration,
 }
@@ -77,13 +74,13 @@ pub(crate) fn open(device: &str) -> Result<Socket> {
 }
 
 fn pass(mut from: &Socket, to: &Socket, delay: &Weak<Mutex<Delay>>) {
-    let (began, mut rng, mut buffer) = (Instant::now(), Rng::new(1), vec![0; 1 << 17]);
+    let (began, mut buffer) = (Instant::now(), vec![0; 1 << 17]);
     let (mut waiting, mut next_burst) = (BTreeMap::new(), 0);
     for number in 0u64.. {
         let Some(delay) = delay.upgrade() else { return };
         if let Ok(length) = from.read(&mut buffer) {
-            let Delay { latency, jitter, burst } = *delay.lock();
-            let due = (began.elapsed() + latency + jitter * rng.below(1000) as u32 / 1000).as_millis();
+            let Delay { latency, burst } = *delay.lock();
+            let due = (began.elapsed() + latency).as_millis();
             if !burst.is_zero() {
                 next_burst = due.next_multiple_of(burst.as_millis());
             }

@@ -177,19 +177,6 @@ impl Log {
         found
     }
 
-    /// Removes the duplicates that a handover to or from `host` causes if its link reorders frames: its reply next to the other
-    /// owner's, and an owner's second reply to a relayed copy. Clients that `host` never served are left as they are.
-    pub fn discard_handover_duplicates(&mut self, host: &str) {
-        let is_answered = |query: &QueryLog| query.replies.iter().any(|reply| &*reply.host == host);
-        let clients = self.clients.iter_mut().filter(|client| client.queries.iter().any(is_answered));
-        for query in clients.flat_map(|client| &mut client.queries) {
-            if query.replies.iter().any(|reply| &*reply.host != host) {
-                query.replies.retain(|reply| &*reply.host != host);
-            }
-            query.replies.dedup_by(|a, b| a.host == b.host);
-        }
-    }
-
     /// Returns the clients that have an unanswered query, each with the host that last replied to it.
     #[must_use]
     pub fn clients_with_loss(&self) -> Vec<(IpAddr, Option<&str>)> {
