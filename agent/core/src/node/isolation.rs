@@ -17,6 +17,8 @@ pub(super) struct Isolation {
     pub isolated: bool,
     /// When the isolation ends, unless a serving peer is heard by then.
     pub ends_at: Option<Time>,
+    /// When this host leaves the view, unless it is acknowledged in time before then.
+    pub begins_at: Option<Time>,
 }
 
 impl Node {
@@ -67,8 +69,8 @@ impl Node {
 
     /// Leaves the view if this host must yield or receives nothing, and returns whether that ended the incarnation.
     ///
-    /// Most interruptions are short, so a serving host first [promises](super::promise) not to take over, and waits until its
-    /// acknowledgements are a lease old.
+    /// Most interruptions are short, so a serving host first [promises](super::promise) not to take over, and waits for up to a lease. Only a
+    /// timely acknowledgement ends the wait, because a host with a slow link cannot hand over without causing duplicates.
     pub(super) fn update_isolation(&mut self, now: Time) -> bool {
         if self.isolation.ends_at.take_if(|at| now >= *at).is_some() && !self.must_stay_out(now) {
             self.end_isolation(now);
@@ -77,15 +79,17 @@ impl Node {
             return false;
         }
         let hears_nothing = self.hears_nothing(now);
-        let is_in_doubt = hears_nothing || self.is_outranked(now) && self.unresponsive_peers(now) > 0;
-        if is_in_doubt
-            && self.serves()
-            && self.is_acked_within(now, self.timing.lease)
-            && self.try_to_promise(now)
-        {
-            return false;
+        let is_unacknowledged = self.unresponsive_peers(now) > 0;
+        let begins_at = self.isolation.begins_at.take().filter(|_| is_unacknowledged);
+        let must_leave = hears_nothing || begins_at.is_some() || self.must_leave_view(now);
+        if is_unacknowledged && self.serves() && (must_leave || self.is_outranked(now)) {
+            let deadline = begins_at.unwrap_or(now + self.timing.lease - self.ack_timeout());
+            if now < deadline && self.is_acked_within(now, self.timing.lease) && self.try_to_promise(now) {
+                self.isolation.begins_at = must_leave.then_some(deadline);
+                return false;
+            }
         }
-        if !hears_nothing && !self.must_leave_view(now) {
+        if !must_leave {
             return false;
         }
         // Report this before the kernel has released its slices, so that no host has to expect a takeover from us.
@@ -97,7 +101,11 @@ impl Node {
         }
         self.publish(Recipients::All);
         let has_failed = self.connectivity.grade.has_failed();
-        self.emit(if has_failed && !hears_nothing { Event::Unreachable } else { Event::Isolated });
+        self.emit(if (has_failed || begins_at.is_some()) && !hears_nothing {
+            Event::Unreachable
+        } else {
+            Event::Isolated
+        });
         self.rejoin(now);
         true
     }

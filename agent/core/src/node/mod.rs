@@ -422,7 +422,7 @@ impl Node {
         self.orphans.reset();
         self.lease = lease::Lease::default();
         self.isolation.isolated = self.cluster.hosts.len() > 1;
-        self.isolation.ends_at = None;
+        (self.isolation.begins_at, self.isolation.ends_at) = (None, None);
         if !self.promise.is_made() {
             // The listening period replaces the notice.
             self.promise = Promise::None;

@@ -172,8 +172,12 @@ impl Node {
 
     /// Returns whether this host must hand its slices over to a better peer in the view.
     pub(super) fn must_hand_over(&self, now: Time) -> bool {
+        let may_begin = || {
+            let is_in_doubt = self.connectivity.failure.is_some() && self.unresponsive_peers(now) > 0;
+            self.is_long_outranked(now) && !self.connectivity.is_improving && !is_in_doubt
+        };
         // A host that has handed over does not take its slices back just to wait for the peers' grades again.
-        (self.has_delivery_failure() || self.is_long_outranked(now) && !self.connectivity.is_improving)
+        (self.has_delivery_failure() || may_begin())
             && !self.is_isolated()
             && self.better_peers(now).any(|p| p.alive)
     }

@@ -202,6 +202,16 @@ fn host_that_receives_in_bursts_costs_a_majority_no_lease() {
     assert!(!intervals_ms().all(|ms| majority_survives_bursts(&rejoins_at_once, ms)));
 }
 
+/// The new owner would receive relayed packets too late to recognise them as duplicates.
+#[test]
+fn host_with_a_slow_link_leaves_the_view_instead_of_handing_over() {
+    for (mut world, host) in clusters(4, 0).take(8) {
+        let slow = Impairment { late_ms: 300, ..Impairment::default() };
+        world.inject_fault(Fault::Port { host, into: slow, out: slow, ms: 10_000 });
+        assert_eq!(world.run(world.now + 2000 * MS, |world| node(world, host).is_isolated()), Ok(true));
+    }
+}
+
 /// The survivor's promise lasts two and a half heartbeats, and its notice two expiries. Timers may be late by half a heartbeat,
 /// which does not count as notice.
 #[test]
