@@ -184,7 +184,7 @@ fn files_and_variables_are_listed() {
 }
 
 /// Runs the README's commands on two hosts with nginx, and compares the output that it quotes with the real output. The same
-/// cluster then runs the how-to guides that `test-env/package` does not cover.
+/// cluster then runs the how-to guides that `test-env/release-tests/package` does not cover.
 #[test]
 #[ignore = "needs root"]
 fn readme_quick_start_works() {

@@ -1,4 +1,4 @@
-//! Checks the shipped systemd units with `systemd-analyze`, which needs no running systemd. `test-env/booted` tests
+//! Checks the shipped systemd units with `systemd-analyze`, which needs no running systemd. `test-env/release-tests/booted` tests
 //! them on a machine that boots, shuts down and crashes.
 
 #![allow(clippy::unwrap_used)] // clippy takes only functions marked #[test] for tests
@@ -54,7 +54,7 @@ fn unit_has_low_exposure_score() {
     analyze("onemac.service", &["security", "--no-pager", "--offline=true", "--threshold=30"]);
 }
 
-/// `test-env/booted` runs real exec checks under this unit.
+/// `test-env/release-tests/booted` runs real exec checks under this unit.
 #[test]
 fn exec_checks_can_see_and_signal_other_processes() {
     let settings =

@@ -1,7 +1,7 @@
 //! Runs the commands of the migration guide on a live keepalived pair, under client traffic.
 //!
 //! The lab has no systemd and no SSH. `systemctl` starts and stops the processes directly, and `scp` copies between the hosts'
-//! directories. Everything else runs in a shell as written. `test-env/migration` runs the guide under a booted systemd.
+//! directories. Everything else runs in a shell as written. `test-env/release-tests/migration` runs the guide under a booted systemd.
 
 use std::time::{Duration, Instant};
 use std::{fs, thread};
