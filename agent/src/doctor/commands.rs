@@ -123,7 +123,7 @@ pub fn report_address_search(report: &mut Report, name: &str, analysis: &Analysi
             is_bad,
             format!("{name} searches the host's addresses"),
             "under onemac every host has the VIP, so a script that looks for it acts as the master on all of them",
-            format!("run `{IS_ACTIVE}` instead; if the search is harmless, mention `onemac status` in a comment"),
+            format!("run `{IS_ACTIVE}` instead (cron needs the full path); if the search is harmless, mention `onemac status` in a comment"),
         );
     }
 }

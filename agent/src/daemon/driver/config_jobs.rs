@@ -18,7 +18,7 @@ use super::activation::Ordered;
 use crate::config::secret::Secrets;
 use crate::config::setup;
 use crate::control::server::ReplySender;
-use crate::kernel::service_addresses::conflicts;
+use crate::kernel::service_addresses::{conflicts, look_up_interfaces};
 use crate::storage::applied::{self, Previous};
 use crate::util::durable;
 use crate::util::error::{Failure, Result};
@@ -217,10 +217,32 @@ impl Driver {
     }
 
     fn load_files(&mut self, Files { config, secrets, mut warnings }: Files, force: bool) -> Result<String> {
+        self.check_new_interfaces(&config)?;
         let message = self.load(config, secrets, force)?;
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         warnings.push(message);
         Ok(warnings.join("; "))
+    }
+
+    /// Rejects an address on a missing interface, which would make its service unhealthy. An interface that the active
+    /// configuration already names may be missing, so that its failure does not block other changes.
+    fn check_new_interfaces(&self, config: &ClusterConfig) -> Result<()> {
+        let (known, mut wanted) =
+            (setup::service_addresses(&self.context.config), setup::service_addresses(config));
+        wanted.retain(|entry| {
+            let hosts = config.service(&entry.service).map_or(&[][..], |service| &service.hosts);
+            let may_serve = hosts.is_empty() || hosts.iter().any(|it| it.name == self.context.host.name);
+            may_serve && !known.iter().any(|it| it.interface == entry.interface)
+        });
+        look_up_interfaces(&mut wanted);
+        match wanted.iter().find(|entry| entry.index.is_none()) {
+            Some(entry) => Err(failed!(
+                "there is no interface {} on this host; create it, or correct `addresses` in service {}",
+                entry.interface,
+                entry.service
+            )),
+            None => Ok(()),
+        }
     }
 
     fn load_previous_config(&mut self) -> String {

@@ -35,7 +35,7 @@ impl Fenced {
 }
 
 /// Updates the index of each address's interface, and returns whether one has changed.
-pub(super) fn look_up_interfaces(addresses: &mut [ServiceAddress]) -> bool {
+pub fn look_up_interfaces(addresses: &mut [ServiceAddress]) -> bool {
     let mut has_changed = false;
     for ServiceAddress { interface, index, .. } in addresses {
         // The kernel runs modprobe whenever it is asked for the index of a missing interface.

@@ -88,6 +88,8 @@ fn reload_adds_only_free_addresses_and_removes_them_again() -> Result<()> {
     let refusal =
         reload("addresses: [{ address: 198.51.100.11, interface: eth1 }]").err().context("accepted")?;
     ensure!(refusal.to_string().contains("already added it to eth1"), "{refusal}");
+    let refusal = reload(&ADDRESSES.replace("eth1", "eht1")).err().context("accepted a typo")?;
+    ensure!(refusal.to_string().contains("no interface eht1"), "{refusal}");
 
     pair.outside.ip(&format!("addr add {ADDRESS4}/32 dev eth1"))?;
     reload(ADDRESSES)?;
