@@ -11,4 +11,5 @@ mod notes;
 mod printed_form;
 mod roles;
 mod round_trip;
+#[allow(clippy::unwrap_used)]
 mod validator;
