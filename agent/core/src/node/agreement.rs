@@ -115,12 +115,9 @@ impl Node {
 
     /// Updates the set of `mode: single` services that this host holds.
     ///
-    /// A host starts holding a service once it accepts all of its slices, and stops once it accepts none and another
-    /// host is the owner. As a result, the holder never changes in the middle of a move.
+    /// A host starts holding a service once it claims all of its slices, and stops once it accepts none and another
+    /// host is the owner. It does not wait for its kernel, because it is already active, and the previous holder may be back by then.
     pub(super) fn update_holds(&mut self) {
-        if self.handover.pending.is_some() {
-            return;
-        }
         let mut holds = self.holds.clone();
         for service in self.cluster.services.iter().filter(|s| s.mode == Mode::Single { preempt: false }) {
             let name = &service.name;
@@ -131,7 +128,10 @@ impl Node {
             let has_moved = || self.live_reports().any(|it| !service_slices(&it.claims, name).is_empty());
             if is_mine && accepted == table.slice_count() {
                 holds.insert(name.clone());
-            } else if accepted == 0 && (!is_mine || !self.serves() && has_moved()) {
+            } else if accepted == 0
+                && self.handover.pending.is_none()
+                && (!is_mine || !self.serves() && has_moved())
+            {
                 holds.remove(name);
             }
         }

@@ -158,6 +158,21 @@ fn host_that_a_failing_peer_has_stopped_is_not_held_down_and_gets_its_role_back(
     }
 }
 
+/// The paused host rejoins within milliseconds, while the standby's kernel is still applying the takeover.
+#[test]
+fn standby_that_has_become_active_keeps_the_role() {
+    for (mut world, _) in clusters(2, 0).filter(|(it, _)| it.config.services[0].mode != Mode::Shared).take(12)
+    {
+        let standby = usize::from(owned(&world)[0] > 0);
+        world.inject_fault(Fault::Kernel { host: standby, slow_ms: 80, refuses: 0 });
+        world.inject_fault(pause(1 - standby, 810, 0));
+        let is_active = |world: &World| !node(world, standby).own_claims()["default"].is_empty();
+        assert_eq!(world.run(world.now + 2000 * MS, is_active), Ok(true));
+        advance(&mut world, 2000);
+        assert_eq!(owned(&world)[standby], 16, "seed {}", world.config.seed);
+    }
+}
+
 /// No rule can exclude a long run of losses, so one run in a hundred may break connections.
 #[test]
 #[ignore = "slow; test-env/test --all runs it"]
