@@ -12,6 +12,7 @@ use super::damper::Damper;
 use super::membership::Peer;
 use super::{Broken, Node, Partition};
 use crate::compat::Capability;
+use crate::delivery::IpVersion;
 use crate::grade::{Grade, ProbeState};
 use crate::report::{HostState, Report};
 use crate::time::Time;
@@ -102,12 +103,15 @@ impl Node {
     /// Records a new result of the router probes.
     pub(super) fn set_probes(&mut self, now: Time, state: ProbeState) {
         let ProbeState { answered: probes, is_improving, is_dual_stack } = state;
+        let before = self.connectivity.grade.probes;
         self.set_grade(Grade { probes, ..self.connectivity.grade });
         let it = &mut self.connectivity;
         (it.is_improving, it.is_dual_stack) = (is_improving, is_dual_stack);
         let new = Failure { since: now, contact: None, is_lossy: false };
         it.failure = it.grade.has_failed().then(|| it.failure.unwrap_or(new));
-        if probes.v4.max(probes.v6) == Some(true) {
+        let is_newly_answered =
+            |version| *probes.get(version) == Some(true) && *before.get(version) != Some(true);
+        if IpVersion::BOTH.into_iter().any(is_newly_answered) {
             // The reply may be the only frame for a second.
             self.handle_frame(now);
         }

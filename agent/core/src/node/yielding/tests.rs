@@ -190,3 +190,18 @@ fn host_does_not_begin_to_yield_while_the_router_is_returning() {
         assert_eq!(decision(&mut node, after_ms, acking), Decision::Serves);
     }
 }
+
+/// The probes of the two IP versions fail one after the other, so for a moment the second result is outdated.
+#[test]
+fn only_a_new_reply_counts_as_a_received_frame() {
+    let mut node = host(&["a"]);
+    let mut last_frame = |at_ms, v4, v6| {
+        let answered = PerVersion { v4: Some(v4), v6: Some(v6) };
+        node.set_probes(NOW + ms(at_ms), ProbeState { answered, is_improving: false, is_dual_stack: true });
+        node.isolation.last_frame.since(NOW)
+    };
+    assert_eq!(last_frame(100, true, true), ms(100));
+    assert_eq!(last_frame(200, false, true), ms(100));
+    assert_eq!(last_frame(300, false, false), ms(100));
+    assert_eq!(last_frame(400, false, true), ms(400));
+}
