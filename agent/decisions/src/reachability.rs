@@ -110,6 +110,11 @@ impl Reachability {
         self.probers().flat_map(Prober::router_states)
     }
 
+    /// Returns whether scattered probes have been lost lately, as on a lossy link. An outage of the router does not count.
+    pub fn has_partial_loss(&self) -> bool {
+        self.probers().any(Prober::has_partial_loss)
+    }
+
     /// Returns whether this host knows a machine to probe.
     pub fn has_target(&self) -> bool {
         self.next_deadline().is_some()

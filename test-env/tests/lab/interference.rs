@@ -329,6 +329,25 @@ fn all_hosts_report_partial_packet_loss() -> Result<()> {
     wait_all_warn(&lab, &["some packets sent by h2 are being lost"])
 }
 
+/// Each host of a pair misses the other one's probes, and only the router's replies show whose link is at fault.
+#[test]
+#[ignore = "needs root"]
+fn pair_blames_only_the_lossy_link() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2))?;
+    for direction in [Direction::From, Direction::To] {
+        lab.switch().inject_loss(&lab.host(2).port(), direction, TrafficClass::Frames, 25)?;
+    }
+    wait_all_warn(
+        &lab,
+        &["some packets sent by h2 are being lost", "some packets sent to this host are being lost"],
+    )?;
+    for host in lab.hosts() {
+        let status = host.status()?;
+        ensure!(!has_warning(&status, "sent by h1"), "{}: {}", host.name(), status["warnings"]);
+    }
+    Ok(())
+}
+
 /// An agent on a busy machine sends its probes late. This must not be reported as packet loss.
 #[test]
 #[ignore = "needs root"]

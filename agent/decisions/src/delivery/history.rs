@@ -214,15 +214,17 @@ impl ProbeHistory {
     }
 
     /// Returns where probes are being lost, if the loss is more than occasional.
-    pub fn loss(&self) -> Option<Loss> {
+    ///
+    /// With a single peer, the probes cannot show at which end they are lost. `loses_router_probes` decides it then.
+    pub fn loss(&self, loses_router_probes: bool) -> Option<Loss> {
         let lossy = self.known.iter().filter(|(_, known)| known.is_lossy);
         let lossy: Vec<String> = lossy.map(|(host, _)| host.clone()).collect();
         let all_lose = self.known.values().all(|known| known.came.count_zeros() > LOST_RECOVERY_THRESHOLD);
-        match lossy.is_empty() {
-            true => None,
-            false if all_lose && self.known.len() > 1 => Some(Loss::Here),
-            false => Some(Loss::From(lossy)),
+        if lossy.is_empty() {
+            return None;
         }
+        let is_here = if self.known.len() > 1 { all_lose } else { loses_router_probes };
+        Some(if is_here { Loss::Here } else { Loss::From(lossy) })
     }
 
     /// Returns the live hosts whose probes are not arriving, for each IP version used by the VIPs.
@@ -340,11 +342,24 @@ mod tests {
                     assert!(!comes || seen.record(at(n * interval), &probe(host, n * interval), Some(7)));
                 }
             }
-            seen.loss()
+            seen.loss(false)
         };
         assert_eq!(run(1..50, &["b"]), Some(Loss::From(vec!["b".into()])));
         assert_eq!(run(50..100, &["b", "c"]), Some(Loss::Here));
         assert_eq!(run(100..150, &[]), None);
+    }
+
+    #[test]
+    fn router_probes_locate_the_loss_in_a_pair() {
+        let mut seen = ProbeHistory::new(at(0), 2, 1, LEASE);
+        seen.set_live_hosts(at(0), &["b"]);
+        assert_eq!(seen.loss(true), None);
+        let interval = seen.interval.as_millis() as u64;
+        for n in (1..50).filter(|n| n % 4 != 0) {
+            assert!(seen.record(at(n * interval), &probe("b", n * interval), Some(7)));
+        }
+        assert_eq!(seen.loss(false), Some(Loss::From(vec!["b".into()])));
+        assert_eq!(seen.loss(true), Some(Loss::Here));
     }
 
     #[test]
@@ -356,7 +371,7 @@ mod tests {
                 let ms = u64::from(n) * 3 * seen.interval.as_millis() as u64;
                 assert!(seen.record(at(ms), &Probe { number: number(n), ..probe("b", ms) }, Some(7)));
             }
-            (seen.loss().is_some(), seen.together.v4.too_few)
+            (seen.loss(false).is_some(), seen.together.v4.too_few)
         };
         assert_eq!(loss(Some), (false, false), "a slow agent");
         assert_eq!(loss(|n| Some(n % 2 + 1)), (false, false), "an agent that restarts again and again");

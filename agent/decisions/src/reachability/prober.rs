@@ -162,6 +162,10 @@ impl Prober {
         self.history.is_failing && self.history.lost_of_last(1) == 0
     }
 
+    pub fn has_partial_loss(&self) -> bool {
+        self.history.has_partial_loss()
+    }
+
     /// Probes again at once. The reply to an outstanding probe may have been dropped during the stall.
     pub fn handle_stall(&mut self) {
         (self.is_outdated, self.outstanding, self.hurried) = (true, None, self.hurried.max(1));

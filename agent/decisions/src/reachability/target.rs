@@ -33,6 +33,14 @@ impl History {
         (self.losses & ((1 << probes) - 1)).count_ones()
     }
 
+    /// Returns whether any probes were lost apart from those in outages.
+    pub fn has_partial_loss(&self) -> bool {
+        // An outage of the target loses a whole window of probes in a row.
+        let in_outage = (0..WINDOW).fold(u32::MAX, |all, age| all & self.losses >> age);
+        let outages = (0..WINDOW).fold(0, |any, age| any | in_outage << age);
+        self.losses & !outages != 0
+    }
+
     /// Returns whether the probes have gone entirely unanswered for a while.
     pub fn is_silent(&self) -> bool {
         self.lost_of_last(WINDOW - 1) == WINDOW - 1

@@ -76,6 +76,22 @@ fn failure_of_a_peer_costs_two_probes() {
 }
 
 #[test]
+fn scattered_losses_are_partial_loss_but_an_outage_is_not() {
+    let mut host = Host::settled();
+    host.run(6000, HEALTHY, |_, _| false);
+    host.run(6000, HEALTHY, |_, _| true);
+    assert!(!host.reachability.has_partial_loss());
+    let mut count = 0;
+    host.run(3000, HEALTHY, |_, _| {
+        count += 1;
+        count != 2
+    });
+    assert!(host.reachability.has_partial_loss());
+    host.run(33_000, HEALTHY, |_, _| true);
+    assert!(!host.reachability.has_partial_loss());
+}
+
+#[test]
 fn single_losses_do_not_fail_the_probes() {
     let (mut host, mut count) = (Host::settled(), 0);
     let mut loses_a_fifth = |_, _| {

@@ -155,7 +155,7 @@ impl Probes {
             received.iter_mut().flat_map(|probe| &mut probe.relay).for_each(|fields| fields.sent = None);
         }
         received.iter().for_each(|probe| self.monitor.record(now, agent, probe));
-        self.warn_about_loss(&context.warnings);
+        self.warn_about_loss(agent, &context.warnings);
         if self.send_socket.as_ref().is_none_or(|socket| !socket.is_bound_to(path.index)) {
             // Use protocol 0, because the socket is only used for sending.
             self.send_socket = PacketSocket::open(path.index, 0).ok();

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use onemac_core::delivery::{Arrival, IpVersion, PerVersion};
 use onemac_core::node::{HostStatus, Node, Status};
 use onemac_core::time::Time;
+use onemac_decisions::agent::Agent;
 use onemac_decisions::delivery::Loss;
 use onemac_decisions::delivery::relay::Outcome;
 
@@ -108,10 +109,11 @@ impl Probes {
     }
 
     /// Warns about intermittent packet loss, which gossip tolerates but which affects clients.
-    pub(super) fn warn_about_loss(&self, warnings: &Warnings) {
+    pub(super) fn warn_about_loss(&self, agent: &Agent, warnings: &Warnings) {
         // With a slower heartbeat, probes are sent less often than expected, so do not count any as lost.
         let history = self.monitor.history();
-        let loss = history.loss().filter(|_| self.monitor.config().heartbeat < history.interval);
+        let loss = history.loss(agent.reachability.has_partial_loss());
+        let loss = loss.filter(|_| self.monitor.config().heartbeat < history.interval);
         let fault = |loss| match loss {
             Loss::Here => ClientFault::InboundLoss,
             Loss::From(hosts) => ClientFault::LossFrom { hosts },
