@@ -266,6 +266,12 @@ impl Service {
         self.track_interfaces.iter().chain(self.addresses.iter().map(|it| &it.interface)).cloned().collect()
     }
 
+    /// Whether the service's `hosts` allow it on this host. An empty list allows all hosts.
+    #[must_use]
+    pub fn allows_host(&self, name: &str) -> bool {
+        self.hosts.is_empty() || self.hosts.iter().any(|host| host.name == name)
+    }
+
     /// Whether one of the service's checks tests for the primary role.
     #[must_use]
     pub fn has_role_check(&self) -> bool {

@@ -54,8 +54,7 @@ impl SplitBrains {
         let own = node.own_claims();
         for service in config.services.iter().filter(|service| holds(&own, &service.name)) {
             let name = &service.name;
-            let is_listed =
-                service.hosts.is_empty() || service.hosts.iter().any(|host| host.name == report.host);
+            let is_listed = service.allows_host(&report.host);
             let is_able =
                 service.all_failed == AllFailed::Serve || !report.health_failures.contains_key(name);
             if holds(&report.claims, name) || kept_running && is_listed && is_able {

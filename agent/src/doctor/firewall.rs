@@ -168,8 +168,7 @@ fn gossip(site: &Site<'_>, device: (u32, String)) -> Vec<TestPacket> {
 fn uses_input_chain(service: &onemac_config::Service, host: &str) -> bool {
     let forwarded =
         service.backends.as_ref().is_some_and(|backends| backends.effective_engine() == Engine::Nft);
-    let is_listed = service.hosts.is_empty() || service.hosts.iter().any(|listed| listed.name == host);
-    service.mode != Mode::Off && is_listed && !forwarded
+    service.mode != Mode::Off && service.allows_host(host) && !forwarded
 }
 
 /// Returns the test packets for each service, protocol, address family and port, in this order.

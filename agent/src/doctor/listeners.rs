@@ -203,8 +203,7 @@ fn check_listeners(
         for vip in &config.vips {
             let service = config.service(setup::service_at(config, *vip, *protocol, *port));
             let elsewhere = |service: &onemac_config::Service| {
-                let listed = service.hosts.is_empty() || service.hosts.iter().any(|it| it.name == host.name);
-                service.backends.is_some() || service.mode == Mode::Off || !listed
+                service.backends.is_some() || service.mode == Mode::Off || !service.allows_host(&host.name)
             };
             if service.is_some_and(elsewhere) {
                 continue;

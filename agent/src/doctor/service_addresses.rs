@@ -14,9 +14,7 @@ use crate::observe::conditions::{AddressFault, Text};
 use crate::util::error::Result;
 
 pub async fn check(report: &mut Report, site: &Site<'_>, links: &Links, wanted: &DesiredState) {
-    let may_serve = |service: &Service| {
-        service.hosts.is_empty() || service.hosts.iter().any(|it| it.name == site.host.name)
-    };
+    let may_serve = |service: &Service| service.allows_host(&site.host.name);
     for entry in wanted.addresses.iter().filter(|it| site.config.service(&it.service).is_some_and(may_serve))
     {
         check_interface(report, links, entry).await;

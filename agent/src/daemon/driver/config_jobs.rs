@@ -230,8 +230,8 @@ impl Driver {
         let (known, mut wanted) =
             (setup::service_addresses(&self.context.config), setup::service_addresses(config));
         wanted.retain(|entry| {
-            let hosts = config.service(&entry.service).map_or(&[][..], |service| &service.hosts);
-            let may_serve = hosts.is_empty() || hosts.iter().any(|it| it.name == self.context.host.name);
+            let may_serve =
+                config.service(&entry.service).is_none_or(|it| it.allows_host(&self.context.host.name));
             may_serve && !known.iter().any(|it| it.interface == entry.interface)
         });
         look_up_interfaces(&mut wanted);
