@@ -1,5 +1,7 @@
 //! The netfilter thread's record of the installed rules, and its request handling.
 
+mod repair;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
@@ -8,7 +10,6 @@ use std::time::Duration;
 
 use onemac_core::node::Sources;
 use onemac_core::time::Time;
-use onemac_rules::model::Ruleset;
 use onemac_rules::netlink::{Error, Netfilter as Rules};
 use onemac_rules::{DesiredState, Lease, MAX_REMOTE_CONNECTIONS, Service, SliceState, Token, ruleset};
 use tokio::sync::mpsc as async_mpsc;
@@ -22,10 +23,8 @@ use super::{Committed, Leftover, Request, Routes, RulesState, Shared, Traces};
 use crate::kernel::connection_reset;
 use crate::kernel::service_addresses::{Fenced, look_up_interfaces};
 use crate::kernel::xdp::XdpFilter;
-use crate::observe::conditions::codes::host::RULES_NOT_INSTALLED;
+use crate::observe::conditions::ClientFault;
 use crate::observe::conditions::codes::network::MISDIRECTED_TRAFFIC;
-use crate::observe::conditions::{ClientFault, KernelFault};
-use crate::observe::events::{Kind, NewEvent};
 use crate::util::clock;
 use crate::util::priority;
 use crate::util::random;
@@ -369,42 +368,6 @@ impl State {
         self.shared.fenced.send_if_modified(|known| std::mem::replace(known, now) != *known);
     }
 
-    fn check(&mut self) {
-        if self.refused.is_some() || look_up_interfaces(&mut self.wanted.addresses) {
-            self.install();
-            return;
-        }
-        if !self.rules.needs_verification().unwrap_or(true) {
-            return;
-        }
-        self.shared.foreign.store(true, Ordering::Release);
-        if self.rules.rules_missing().unwrap_or(false) {
-            // Without the secondary fence, the host would accept every client and the switch would learn the cluster
-            // MAC. With the fence, the interfaces can stay up and keep their IPv6 addresses.
-            let is_shut = !self.shared.gate.is_fenced() && self.shared.gate.take_down().is_ok();
-            self.repaired("another program removed onemac's nftables rules; the agent restores them");
-            if self.reinstall() && is_shut && self.shared.gate.open().is_err() {
-                self.shared.state_changed.notify_one();
-            }
-            return;
-        }
-        match self.rules.verify(&ruleset(&self.wanted)) {
-            Ok(differences) => {
-                if let Some(difference) = differences.first() {
-                    self.repaired(format!(
-                        "another program changed onemac's nftables rules ({difference}); the agent restores \
-                         them"
-                    ));
-                    self.reinstall();
-                }
-            }
-            // Other processes are committing continuously. That does not mean our rules have changed, and they will be
-            // checked again.
-            Err(Error::ConcurrentModification { .. }) => {}
-            Err(error) => drop(self.repair(&error)),
-        }
-    }
-
     /// Adds the rules for published ports when they become necessary. They then stay, so that a host with thousands of
     /// chains is not searched after every change.
     fn check_local_dnat(&mut self) {
@@ -428,71 +391,6 @@ impl State {
             cluster_mac: self.wanted.cluster_mac.0,
             is_relayed: self.wanted.probes.as_ref().is_some_and(|probes| !probes.relaying.is_empty()),
         });
-    }
-
-    fn repaired(&self, what: impl Into<String>) {
-        self.shared.warnings.events().emit(NewEvent::warning(Kind::Repaired, what));
-    }
-
-    /// Reinstalls everything, because the kernel state is unknown after a failure.
-    fn repair(&mut self, error: &Error) -> bool {
-        tracing::warn!("{error}; reinstalling the nftables rules");
-        self.reinstall()
-    }
-
-    fn reinstall(&mut self) -> bool {
-        self.repairs += 1;
-        // Replace the token. While the rules were missing, a renewal frame may have leaked onto the network, where any
-        // machine could read it.
-        self.wanted.token = random_token();
-        let done = self.install();
-        self.shared.state_changed.notify_one();
-        done
-    }
-
-    /// Installs the desired rules, or takes the macvlan interface down if that fails.
-    fn install(&mut self) -> bool {
-        self.install_with(Rules::install_in_batches)
-    }
-
-    fn install_with(
-        &mut self,
-        how: impl FnOnce(&mut Rules, &Ruleset) -> std::result::Result<(), Error>,
-    ) -> bool {
-        look_up_interfaces(&mut self.wanted.addresses);
-        let wanted = DesiredState { lease: self.lease.lease(), ..self.wanted.clone() };
-        self.sieve.prepare(&self.wanted);
-        let outcome = unwatched(self.watch.as_ref(), || how(&mut self.rules, &ruleset(&wanted)));
-        let refused = outcome.err().map(|error| error.to_string());
-        self.lease.installed(Some(&self.wanted).filter(|_| refused.is_none()));
-        let turns = refused.is_some() != self.refused.is_some();
-        if refused.is_some() {
-            self.sieve.stop();
-            let gate = self.shared.gate.close(&self.wanted.vips);
-            if let Err(error) = gate {
-                tracing::error!(
-                    "the nftables rules are missing, and the macvlan interface cannot be taken down: \
-                     {error}"
-                );
-            }
-        } else {
-            self.sieve.sync(&self.wanted);
-        }
-        let fault = refused.clone().map(|error| KernelFault::RulesNotInstalled { error });
-        self.shared.warnings.set(&RULES_NOT_INSTALLED, fault);
-        self.refused = refused;
-        self.publish_addresses();
-        if turns {
-            self.shared.state_changed.notify_one();
-        }
-        self.refused.is_none()
-    }
-
-    /// Rechecks the rules before bringing the interfaces up, so that the decision is never based on a stale result.
-    fn open_gate(&mut self) -> std::result::Result<(), String> {
-        self.check();
-        self.refused.clone().map_or(Ok(()), Err)?;
-        self.shared.gate.open().map_err(|error| format!("cannot bring the macvlan interface up: {error}"))
     }
 }
 
@@ -533,121 +431,4 @@ fn is_forward_superseded(queue: &VecDeque<Request>) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use super::*;
-    use onemac_rules::MacAddr;
-
-    /// Only the last of several real server updates is applied, unless a slice change comes between them.
-    #[test]
-    fn later_real_server_update_supersedes_earlier_one() {
-        let forward = || Request::Forward(Vec::new());
-        let renewed = || Request::Renewed;
-        let change = || Request::Change { change: 1, services: Vec::new(), elsewhere: BTreeSet::new() };
-        assert!(is_forward_superseded(&[renewed(), forward()].into()));
-        assert!(!is_forward_superseded(&[renewed()].into()));
-        assert!(!is_forward_superseded(&[change(), forward()].into()));
-    }
-
-    /// Simulates a host that has just become the last survivor and takes over all slices of all services.
-    #[test]
-    #[ignore = "needs root"]
-    fn lease_is_renewed_during_large_change() {
-        let slices = || (0..4096).map(|slice| (slice, SliceState::Own)).collect();
-        let service = |n: u16, slices| Service {
-            ports: Some(vec![(onemac_rules::Protocol::Tcp, 1000 + n)]),
-            slices,
-            ..Service::catch_all(&format!("s{n}"), true)
-        };
-        let rest = || Service::catch_all("default", true);
-        let services: Vec<Service> = (0..8).map(|n| service(n, BTreeMap::new())).chain([rest()]).collect();
-        let mut state = opened(DesiredState { slices: 4096, services, ..wanted() });
-        let (keeper, renewed) = (state.lease.clone(), state.shared.renewed.clone());
-        let (done, ended) = mpsc::channel::<()>();
-        let renewing = std::thread::spawn(move || {
-            let mut renewals = 0;
-            while ended.try_recv() == Err(mpsc::TryRecvError::Empty) {
-                keeper.set_deadline(Some(clock::now() + Duration::from_secs(60)));
-                keeper.flush().unwrap();
-                renewals += u32::from(renewed.swap(0, Ordering::AcqRel) > 0);
-                // Sleep so that the higher-priority lease thread does not starve the thread that changes the slices.
-                std::thread::sleep(Duration::from_millis(10));
-            }
-            renewals
-        });
-        let all = (0..8).map(|n| service(n, slices())).chain([rest()]).collect();
-        assert!(state.change(all, BTreeSet::new()));
-        drop(done);
-        let renewals = renewing.join().unwrap();
-        assert!(renewals > 3, "{renewals} renewals");
-    }
-
-    /// Retrying a change that the kernel rejected must not falsely report success, even after a reinstallation.
-    #[test]
-    #[ignore = "needs root"]
-    fn retrying_rejected_change_does_not_report_false_success() {
-        let service = |own: &[u32]| {
-            let mut service = Service::catch_all("default", true);
-            service.slices = own.iter().map(|&slice| (slice, SliceState::Own)).collect();
-            vec![service]
-        };
-        let mut state = opened(DesiredState { services: service(&[]), ..wanted() });
-        state.lease.set_deadline(Some(clock::now() + Duration::from_secs(60)));
-        assert!(state.change(service(&[1, 2]), BTreeSet::new()));
-        // Exceed a kernel limit to provoke a rejection.
-        let many: BTreeSet<(IpAddr, u16)> = (0..=MAX_REMOTE_CONNECTIONS as u32)
-            .map(|n| (IpAddr::from((0x0a00_0000 + n).to_be_bytes()), 4000))
-            .collect();
-        assert!(!state.change(service(&[1]), many.clone()));
-        let again = state.change(service(&[1]), many);
-        let held = state.rules.read_back().unwrap().unwrap().services["default"].clone();
-        assert!(!again || held.len() == 1, "said to be done, and the kernel has {held:?}");
-    }
-
-    /// Creates the thread's state in a new network namespace.
-    fn opened(wanted: DesiredState) -> State {
-        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
-        for command in ["link add eth0 type veth peer name eth1", "link set eth0 up"] {
-            let done = std::process::Command::new("ip").args(command.split(' ')).status();
-            assert!(done.unwrap().success(), "ip {command}");
-        }
-        // The requests that the thread sends to itself are not needed here.
-        let (requests, _) = mpsc::channel();
-        State::open(wanted, false, Shared::default(), XdpFilter::default(), requests).unwrap().0
-    }
-
-    fn wanted() -> DesiredState {
-        DesiredState {
-            interface: "eth0".into(),
-            interface_mac: MacAddr([2, 0, 0, 0, 0, 1]),
-            table: onemac_rules::TABLE,
-            indexes: Default::default(),
-            prefixes: Default::default(),
-            macvlan: "onemac0".into(),
-            second_mask: false,
-            cluster_mac: MacAddr([2, 0xbf, 192, 0, 2, 53]),
-            vips: vec!["192.0.2.53".parse().unwrap()],
-            router: false,
-            slices: 16,
-            seed: 1,
-            services: Vec::new(),
-            addresses: Vec::new(),
-            forwards: Vec::new(),
-            connections: 0,
-            gateway: None,
-            serves_directors: false,
-            test_clients: Default::default(),
-            remote_connections: BTreeSet::new(),
-            just_moved: false,
-            has_local_dnat: false,
-            is_network_routed: false,
-            internal_interfaces: Default::default(),
-            gossip: None,
-            probes: None,
-            lease: None,
-            longest_lease: Duration::from_secs(60),
-            token: Token::default(),
-        }
-    }
-}
+mod tests;

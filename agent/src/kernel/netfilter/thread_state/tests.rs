@@ -1,0 +1,116 @@
+use std::collections::BTreeMap;
+
+use super::*;
+use onemac_rules::MacAddr;
+
+/// Only the last of several real server updates is applied, unless a slice change comes between them.
+#[test]
+fn later_real_server_update_supersedes_earlier_one() {
+    let forward = || Request::Forward(Vec::new());
+    let renewed = || Request::Renewed;
+    let change = || Request::Change { change: 1, services: Vec::new(), elsewhere: BTreeSet::new() };
+    assert!(is_forward_superseded(&[renewed(), forward()].into()));
+    assert!(!is_forward_superseded(&[renewed()].into()));
+    assert!(!is_forward_superseded(&[change(), forward()].into()));
+}
+
+/// Simulates a host that has just become the last survivor and takes over all slices of all services.
+#[test]
+#[ignore = "needs root"]
+fn lease_is_renewed_during_large_change() {
+    let slices = || (0..4096).map(|slice| (slice, SliceState::Own)).collect();
+    let service = |n: u16, slices| Service {
+        ports: Some(vec![(onemac_rules::Protocol::Tcp, 1000 + n)]),
+        slices,
+        ..Service::catch_all(&format!("s{n}"), true)
+    };
+    let rest = || Service::catch_all("default", true);
+    let services: Vec<Service> = (0..8).map(|n| service(n, BTreeMap::new())).chain([rest()]).collect();
+    let mut state = opened(DesiredState { slices: 4096, services, ..wanted() });
+    let (keeper, renewed) = (state.lease.clone(), state.shared.renewed.clone());
+    let (done, ended) = mpsc::channel::<()>();
+    let renewing = std::thread::spawn(move || {
+        let mut renewals = 0;
+        while ended.try_recv() == Err(mpsc::TryRecvError::Empty) {
+            keeper.set_deadline(Some(clock::now() + Duration::from_secs(60)));
+            keeper.flush().unwrap();
+            renewals += u32::from(renewed.swap(0, Ordering::AcqRel) > 0);
+            // Sleep so that the higher-priority lease thread does not starve the thread that changes the slices.
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        renewals
+    });
+    let all = (0..8).map(|n| service(n, slices())).chain([rest()]).collect();
+    assert!(state.change(all, BTreeSet::new()));
+    drop(done);
+    let renewals = renewing.join().unwrap();
+    assert!(renewals > 3, "{renewals} renewals");
+}
+
+/// Retrying a change that the kernel rejected must not falsely report success, even after a reinstallation.
+#[test]
+#[ignore = "needs root"]
+fn retrying_rejected_change_does_not_report_false_success() {
+    let service = |own: &[u32]| {
+        let mut service = Service::catch_all("default", true);
+        service.slices = own.iter().map(|&slice| (slice, SliceState::Own)).collect();
+        vec![service]
+    };
+    let mut state = opened(DesiredState { services: service(&[]), ..wanted() });
+    state.lease.set_deadline(Some(clock::now() + Duration::from_secs(60)));
+    assert!(state.change(service(&[1, 2]), BTreeSet::new()));
+    // Exceed a kernel limit to provoke a rejection.
+    let many: BTreeSet<(IpAddr, u16)> = (0..=MAX_REMOTE_CONNECTIONS as u32)
+        .map(|n| (IpAddr::from((0x0a00_0000 + n).to_be_bytes()), 4000))
+        .collect();
+    assert!(!state.change(service(&[1]), many.clone()));
+    let again = state.change(service(&[1]), many);
+    let held = state.rules.read_back().unwrap().unwrap().services["default"].clone();
+    assert!(!again || held.len() == 1, "said to be done, and the kernel has {held:?}");
+}
+
+/// Creates the thread's state in a new network namespace.
+fn opened(wanted: DesiredState) -> State {
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+    for command in ["link add eth0 type veth peer name eth1", "link set eth0 up"] {
+        let done = std::process::Command::new("ip").args(command.split(' ')).status();
+        assert!(done.unwrap().success(), "ip {command}");
+    }
+    // The requests that the thread sends to itself are not needed here.
+    let (requests, _) = mpsc::channel();
+    State::open(wanted, false, Shared::default(), XdpFilter::default(), requests).unwrap().0
+}
+
+fn wanted() -> DesiredState {
+    DesiredState {
+        interface: "eth0".into(),
+        interface_mac: MacAddr([2, 0, 0, 0, 0, 1]),
+        table: onemac_rules::TABLE,
+        indexes: Default::default(),
+        prefixes: Default::default(),
+        macvlan: "onemac0".into(),
+        second_mask: false,
+        cluster_mac: MacAddr([2, 0xbf, 192, 0, 2, 53]),
+        vips: vec!["192.0.2.53".parse().unwrap()],
+        router: false,
+        slices: 16,
+        seed: 1,
+        services: Vec::new(),
+        addresses: Vec::new(),
+        forwards: Vec::new(),
+        connections: 0,
+        gateway: None,
+        serves_directors: false,
+        test_clients: Default::default(),
+        remote_connections: BTreeSet::new(),
+        just_moved: false,
+        has_local_dnat: false,
+        is_network_routed: false,
+        internal_interfaces: Default::default(),
+        gossip: None,
+        probes: None,
+        lease: None,
+        longest_lease: Duration::from_secs(60),
+        token: Token::default(),
+    }
+}
