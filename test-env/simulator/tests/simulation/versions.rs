@@ -1,7 +1,7 @@
 //! Tests for hosts that use different protocol versions.
 
 use onemac_core::node::{HoldReason, Input, Partition};
-use onemac_core::report::{ServingRole, Stamp};
+use onemac_core::report::{PROTOCOL_VERSION, ServingRole, Stamp};
 use onemac_sim::config::Config;
 use onemac_sim::fault::{Fault, Incarnation};
 use onemac_sim::name::name;
@@ -214,5 +214,29 @@ fn last_host_of_a_version_hands_over_when_stopped() {
         world.feed(leaver, Input::Resume { service: None });
         run_both_versions(&mut world, 6000);
         assert_eq!(owned(&world).iter().sum::<u32>(), SLICES, "ns{leaver} leaves");
+    }
+}
+
+#[test]
+fn faults_are_sent_as_text_only_to_peers_that_need_it_and_end_with_the_fault() {
+    for (protocol, needs_text) in [(8, true), (9, false), (PROTOCOL_VERSION, false)] {
+        let mut world = converged_cluster(&config(2, Partition::Serve));
+        world.hosts[1].node.as_mut().expect("ns1 is running").emulate_protocol(protocol);
+        advance(&mut world, 2000);
+        for count in [1, 0] {
+            let agent = world.hosts[0].node.as_mut().expect("ns0 is running");
+            agent.faults = vec![vec![5]; count];
+            let mut results = agent.own_details().probe_results;
+            results.faults = vec![Default::default(); count];
+            world.feed(0, Input::ProbeResults(Box::new(results)));
+            advance(&mut world, 2000);
+            let received = node(&world, 1).details_of(&name(0));
+            let expected = (count, if needs_text { count } else { 0 });
+            assert_eq!(
+                (received.faults.len(), received.probe_results.faults.len()),
+                expected,
+                "protocol {protocol}"
+            );
+        }
     }
 }
