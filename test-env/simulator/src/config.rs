@@ -86,7 +86,7 @@ pub struct Config {
     /// Whether hosts send delivery probes. These check every pair of hosts ten times per second, which is expensive
     /// with hundreds of hosts.
     pub probes: bool,
-    /// Whether the delivery probes cover an IPv6 VIP besides the IPv4 one.
+    /// Whether the cluster has an IPv6 VIP besides the IPv4 one, and the router an IPv6 address.
     pub is_dual_stack: bool,
     /// The class of faults to inject.
     pub kind: RunKind,
@@ -261,7 +261,7 @@ impl Config {
         }
     }
 
-    /// Returns the time after the last fault within which every slice must have an owner again. See `docs/internals/protocol.md`.
+    /// Returns the time after the last fault within which every slice must have an owner again. See `docs/internals/serving.md`.
     pub fn recovery_bound(&self) -> SimTime {
         on_slowest_clock(self.timing.expiry() * 4 + self.timing.heartbeat * 6)
     }

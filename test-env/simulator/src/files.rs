@@ -1,6 +1,6 @@
 //! The numbered config files that a run installs on its hosts.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -22,6 +22,8 @@ pub const OLD_SECRET: [u8; 32] = [6; 32];
 pub const FEWER_HOSTS: u8 = 4;
 /// Number of a file that differs from the first one only in a setting that has no effect.
 pub const NO_OP_CHANGE: u8 = 7;
+/// The second VIP of dual-stack runs.
+const IPV6_VIP: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x53));
 
 static PLAIN: LazyLock<ClusterConfig> = LazyLock::new(|| {
     let text = "cluster: sim\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{ name: a, gossip: '192.0.2.1:1', interface: eth0 }]";
@@ -73,6 +75,7 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
     if config.relay.is_some() {
         (cluster_config.link, cluster_config.vips) = (file::Link::Relay, VIPS.into());
     }
+    cluster_config.vips.extend(config.is_dual_stack.then_some(IPV6_VIP));
     HashedConfig::new(cluster_config, &SECRET)
 }
 

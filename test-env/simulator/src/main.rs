@@ -77,7 +77,7 @@ enum Policy {
     Majority,
 }
 
-/// Returns a parser for the rule names used in docs/internals/protocol.md.
+/// Returns a parser for the rule names used in docs/internals.
 fn rules() -> impl TypedValueParser<Value = Mutation> {
     PossibleValuesParser::new(RULES.iter().map(|(name, _)| *name)).try_map(|name| Mutation::without(&name))
 }

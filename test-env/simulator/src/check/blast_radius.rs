@@ -219,7 +219,9 @@ impl BlastRadiusChecker {
         self.lone = self.lone.minus(&served).or(&touches.and(&served)).or(&self.first);
         // A host can only learn from its peers that client traffic does not reach it.
         let bound = match self.faulty_host().map(|lone| &world.hosts[lone]) {
-            Some(h) if h.replies_lost_since.is_some() => cut_off_bound(&world.config),
+            Some(h) if h.replies_lost_since.is_some() || h.ipv6_replies_lost > 0 => {
+                cut_off_bound(&world.config)
+            }
             // Acknowledgements that still get through keep the lease alive, so the host hands over and its last one expires.
             Some(h) if (1..1000).contains(&h.uplink_loss) => cut_off_bound(&world.config) + self.bound,
             Some(h) if h.no_delivery + h.no_ipv6_delivery > 0 => {

@@ -397,7 +397,9 @@ impl PlanGenerator {
             0 => Fault::NoDelivery { host, ms, peer_frames_too: false },
             1 if self.config.is_dual_stack => Fault::NoIpv6Delivery { host, ms },
             // Without a router, a host cannot detect that its replies are being lost.
-            2 if self.config.router.is_dependable() => Fault::RepliesLost { host, ms: ms * 2 },
+            2 if self.config.router.is_dependable() => {
+                Fault::lost_replies(&mut self.rng, &self.config, host, ms * 2)
+            }
             _ => Fault::ProbesLost { host, ms },
         };
         self.add(at, fault);

@@ -9,7 +9,9 @@ use std::fmt;
 pub use self::generator::plan;
 pub use self::pauses::TOLERATED_MS;
 use crate::clock::{MS, SimTime};
+use crate::config::Config;
 use crate::network::Impairment;
+use crate::rng::SimRng;
 
 /// A set of hosts, in which bit `i` represents host `i`.
 pub type HostSet = u64;
@@ -66,6 +68,8 @@ pub enum Fault {
     /// A host's replies to clients are lost, along with all its other frames. Its datagrams still arrive, and it
     /// receives everything.
     RepliesLost { host: usize, ms: u64 },
+    /// The IPv6 frames that a host sends are lost: its replies to clients and its probes. IPv4 works, and it receives everything.
+    Ipv6RepliesLost { host: usize, ms: u64 },
     /// A kernel rejects lease renewals but accepts all other changes.
     NoRenewals { host: usize, ms: u64 },
     /// Individual links lose some packets and delay the rest by `late_ms`.
@@ -108,6 +112,15 @@ pub enum Fault {
 }
 
 impl Fault {
+    /// Returns a fault that loses a host's replies to all clients or, in some dual-stack runs, only to IPv6 clients.
+    fn lost_replies(rng: &mut SimRng, config: &Config, host: usize, ms: u64) -> Self {
+        if config.is_dual_stack && rng.chance(500) {
+            Fault::Ipv6RepliesLost { host, ms }
+        } else {
+            Fault::RepliesLost { host, ms }
+        }
+    }
+
     /// Returns the name of the fault's kind.
     pub fn kind(&self) -> String {
         format!("{self:?}").split(' ').next().unwrap_or_default().into()
@@ -147,6 +160,7 @@ impl Fault {
             | Fault::NoReturnPath { host, .. }
             | Fault::ProbesLost { host, .. }
             | Fault::RepliesLost { host, .. }
+            | Fault::Ipv6RepliesLost { host, .. }
             | Fault::Edit { host, .. }
             | Fault::Apply { host, .. }
             | Fault::Port { host, .. }
@@ -207,6 +221,7 @@ impl Fault {
             | Fault::NoReturnPath { ms, .. }
             | Fault::ProbesLost { ms, .. }
             | Fault::RepliesLost { ms, .. }
+            | Fault::Ipv6RepliesLost { ms, .. }
             | Fault::ForeignOwner { ms }
             | Fault::RouterDown { ms }
             | Fault::NoRenewals { ms, .. }

@@ -77,7 +77,7 @@ fn impairment(rng: &mut SimRng, config: &Config, host: usize) -> Fault {
         14 if is_upgraded && config.is_dual_stack => Fault::NoIpv6Delivery { host, ms },
         15 => Fault::Unhealthy { host, service: rng.below(config.services.len() as u64) as usize, ms },
         // Without a dependable router, a host cannot detect that its replies are being lost.
-        16 if is_upgraded && config.router.is_dependable() => Fault::RepliesLost { host, ms },
+        16 if is_upgraded && config.router.is_dependable() => Fault::lost_replies(rng, config, host, ms),
         _ => match rng.below(5) {
             0 => Fault::Kill { host },
             1 => Fault::Pause { host, ms, kernel_continues: rng.chance(500) },

@@ -122,6 +122,7 @@ impl World {
                     .for_each(count);
             }
             Fault::NoIpv6Delivery { host, .. } => count(&mut self.hosts[host].no_ipv6_delivery),
+            Fault::Ipv6RepliesLost { host, .. } => count(&mut self.hosts[host].ipv6_replies_lost),
             Fault::NoReturnPath { host, .. } => count(&mut self.hosts[host].no_return_path),
             Fault::ProbesLost { host, .. } => count(&mut self.hosts[host].probes_lost),
             Fault::RepliesLost { host, .. } => {
@@ -242,6 +243,7 @@ impl World {
         let busy = !h.kernel.queue.is_empty();
         (h.cannot_receive, h.cannot_send, h.no_delivery, h.off_segment, h.plugs) = (0, 0, 0, 0, 0);
         (h.no_ipv6_delivery, h.no_return_path, h.probes_lost, h.replies_lost_since) = (0, 0, 0, None);
+        h.ipv6_replies_lost = 0;
         (h.port, h.uplink_loss, h.uplink_blocks) = Default::default();
         h.unplugged = false;
         h.health_failures.fill(0);

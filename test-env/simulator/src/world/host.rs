@@ -86,6 +86,8 @@ pub struct Host {
     pub off_segment: u32,
     /// Number of active faults that prevent IPv6 client frames from reaching the host.
     pub no_ipv6_delivery: u32,
+    /// Number of active faults that drop the IPv6 frames that the host sends.
+    pub ipv6_replies_lost: u32,
     /// Number of active faults that prevent the host's delivery probes from reaching any other host.
     pub probes_lost: u32,
     /// Number of active faults that have removed the host's route to its clients.
@@ -187,6 +189,7 @@ impl Host {
     pub fn has_broken_client_path(&self) -> bool {
         !self.receives_client_traffic()
             || self.no_ipv6_delivery > 0
+            || self.ipv6_replies_lost > 0
             || self.no_return_path > 0
             || self.cannot_send > 0
             || self.uplink_loss > 0
@@ -283,8 +286,7 @@ impl World {
         agent.exchange.set_version(h.version);
         agent.restore(now, Some(h.kernel.lease_until), decided);
         agent.emulate_protocol(c.protocol(host));
-        (h.probes, h.vip_holder) =
-            (Some(DeliveryProbes::new(now, &agent, c.is_dual_stack)), VipHolder::default());
+        (h.probes, h.vip_holder) = (Some(DeliveryProbes::new(now, &agent)), VipHolder::default());
         h.node = Some(agent);
         h.other_config = kind == Incarnation::OtherConfig;
         h.wake = None;

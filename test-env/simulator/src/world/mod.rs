@@ -16,6 +16,7 @@ mod router;
 use std::cell::RefCell;
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BinaryHeap};
+use std::net::IpAddr;
 use std::rc::Rc;
 
 use onemac_core::node::{Action, Event as Decision, Input};
@@ -63,7 +64,7 @@ enum Event {
     /// The hosts send delivery probes and read the ones they have received.
     Probes,
     /// A reply to a probe arrives, from the router or the usual client, or else from the other client.
-    Reply { host: usize, agent: u64, is_other: bool },
+    Reply { host: usize, agent: u64, from: IpAddr },
     /// A host's ARP frame for the VIP with this index reaches the router.
     Arp { host: usize, vip: usize, is_gratuitous: bool },
     /// An agent's timer fires.
@@ -119,7 +120,7 @@ pub struct Counts {
     pub impact_checked: u64,
     /// Number of datagrams sent.
     pub datagrams: u64,
-    /// Number of probes sent to the router.
+    /// Number of IPv4 probes sent to the router, which count against its ARP rate limit.
     pub router_probes: u64,
     /// Number of kernel changes.
     pub commits: u64,
@@ -319,7 +320,7 @@ impl World {
                 self.probes();
                 self.step_foreign_machines();
             }
-            Event::Reply { host, agent, is_other } => self.reply(host, agent, is_other),
+            Event::Reply { host, agent, from } => self.reply(host, agent, from),
             Event::Arp { host, vip, is_gratuitous } => return self.receive_arp(host, vip, is_gratuitous),
             Event::Wake { host, agent } => self.wake(host, agent),
             Event::Resume { host } => self.resume(host),

@@ -1,6 +1,5 @@
 //! Carries the delivery probes between hosts, and drives each agent's delivery monitor.
 
-use std::net::{IpAddr, Ipv6Addr};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -23,8 +22,6 @@ const WAKE_INTERVAL: SimTime = 100 * MS;
 const HELLO_TIME: SimTime = 2000 * MS;
 /// Number of probes that an agent's sockets can hold.
 const SOCKET_CAPACITY: usize = 128;
-/// The simulated config has only an IPv4 VIP. In dual-stack runs, this one is added for the probes, so that IPv6 can fail on its own.
-const IPV6_VIP: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x53));
 
 /// An agent's delivery monitor and the I/O around it.
 pub(super) struct DeliveryProbes {
@@ -36,16 +33,14 @@ pub(super) struct DeliveryProbes {
 }
 
 impl DeliveryProbes {
-    pub(super) fn new(now: Time, agent: &Agent, is_dual_stack: bool) -> Self {
-        let monitor = DeliveryMonitor::new(now, probe_config(agent, is_dual_stack));
+    pub(super) fn new(now: Time, agent: &Agent) -> Self {
+        let monitor = DeliveryMonitor::new(now, probe_config(agent));
         DeliveryProbes { monitor, socket: Vec::new(), counters: None, is_tap_open: false }
     }
 }
 
-fn probe_config(agent: &Agent, is_dual_stack: bool) -> ProbeConfig {
-    let mut config = ProbeConfig::new(agent.configs.active(), 1);
-    config.vips.extend(is_dual_stack.then_some(IPV6_VIP));
-    config
+fn probe_config(agent: &Agent) -> ProbeConfig {
+    ProbeConfig::new(agent.configs.active(), 1)
 }
 
 impl World {
@@ -85,7 +80,7 @@ impl World {
         if now < monitor.next_deadline() {
             return;
         }
-        monitor.reconfigure(now, probe_config(agent, self.config.is_dual_stack));
+        monitor.reconfigure(now, probe_config(agent));
         monitor.begin_tick(now, agent, true);
         socket.drain(..).for_each(|probe| monitor.record(now, agent, &probe));
         let round = monitor.poll_round(now, agent);
@@ -108,7 +103,7 @@ impl World {
     /// Delivers a probe to every other host that client traffic of its IP version reaches.
     fn flood(&mut self, from: usize, probe: &Rc<Probe>) {
         let sender = &self.hosts[from];
-        if !sender.can_send_frames() || sender.probes_lost > 0 {
+        if !sender.can_send_frames() || sender.probes_lost > 0 || probe.v6 && sender.ipv6_replies_lost > 0 {
             return;
         }
         let outbound_loss = sender.port.1.loss;

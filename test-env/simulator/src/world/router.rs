@@ -1,7 +1,7 @@
 //! Simulates the router, or the neighbours on a network without one. The router replies to probes and forwards client
 //! frames.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::rc::Rc;
 
 use onemac_core::delivery::PerVersion;
@@ -18,6 +18,8 @@ use crate::network::Content;
 /// Address and MAC address of the machine that hosts probe.
 const ADDRESS: [u8; 4] = [10, 0, 255, 1];
 const MAC: [u8; 6] = [2, 0, 0, 0, 255, 1];
+/// The router's second address in dual-stack runs. Clients on a network without a router use only IPv4.
+const IPV6_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
 /// Address and MAC address of another client on a network without a router.
 const OTHER_ADDRESS: [u8; 4] = [10, 0, 255, 2];
 const OTHER_MAC: [u8; 6] = [2, 0, 0, 0, 255, 2];
@@ -92,8 +94,10 @@ impl World {
     pub(super) fn update_targets(&mut self, host: usize) {
         let h = &mut self.hosts[host];
         let Some(agent) = h.node.as_mut().filter(|_| h.paused_until <= self.now) else { return };
-        let routers = Some(IpAddr::from(ADDRESS)).filter(|_| self.config.router != Router::None);
-        agent.reachability.set_routers(routers.as_slice(), PerVersion { v4: !h.unplugged, v6: false });
+        let routers: &[IpAddr] =
+            if self.config.router == Router::None { &[] } else { &[ADDRESS.into(), IPV6_ADDRESS] };
+        let can_probe = PerVersion { v4: !h.unplugged, v6: !h.unplugged && self.config.is_dual_stack };
+        agent.reachability.set_routers(routers, can_probe);
         let known = &agent.probe_results_for(&name(host)).routers;
         if !agent.reachability.router_states().map(|(_, replies)| replies).eq(known.values().copied()) {
             let routers = agent.reachability.router_states().map(|(at, replies)| (at.to_string(), replies));
@@ -110,23 +114,29 @@ impl World {
         let now = h.clock.read(self.now);
         let Some(agent) = h.node.as_mut().filter(|agent| agent.is_probing_due(now)) else { return };
         for probe in agent.probe(now) {
-            self.counts.router_probes += 1;
+            self.counts.router_probes += u64::from(probe.target.is_ipv4());
             let h = &self.hosts[host];
             let ((into, out), agent) = (h.port, h.agent);
-            let is_connected = h.can_send_frames() && !h.uplink_blocks && h.off_segment == 0;
+            let target = probe.target;
+            let is_connected = h.can_send_frames()
+                && !h.uplink_blocks
+                && h.off_segment == 0
+                && (target.is_ipv4() || h.ipv6_replies_lost == 0);
             let frame = Content::Frame(Rc::from([0; 64]));
             let there = out.delivery_time(&mut self.rng, self.now, &frame).filter(|_| is_connected);
-            let is_other = probe.target == IpAddr::from(OTHER_ADDRESS);
-            let replied = there.filter(|at| is_other || self.router_replies(host, *at));
+            let replied = there.filter(|at| self.target_replies(target, host, *at));
             if let Some(at) = replied.and_then(|at| into.delivery_time(&mut self.rng, at + MS, &frame)) {
-                self.schedule(at, Event::Reply { host, agent, is_other });
+                self.schedule(at, Event::Reply { host, agent, from: target });
             }
         }
     }
 
-    fn router_replies(&mut self, host: usize, at: SimTime) -> bool {
+    fn target_replies(&mut self, target: IpAddr, host: usize, at: SimTime) -> bool {
         let (full_at, (interval, burst)) = match self.config.router {
+            _ if target == IpAddr::from(OTHER_ADDRESS) => return true,
             _ if self.router.down > 0 => return false,
+            // The rate limits apply to ARP.
+            _ if target.is_ipv6() => return true,
             Router::Plain | Router::None => return true,
             Router::LimitsEachSource => (&mut self.hosts[host].arp_limit_full_at, LIMIT_FOR_EACH_SOURCE),
             Router::RateLimited => (&mut self.router.full_at, LIMIT),
@@ -139,7 +149,7 @@ impl World {
     }
 
     /// Delivers a probe reply. A paused agent finds it in its socket before it counts any probe as lost.
-    pub(super) fn reply(&mut self, host: usize, agent: u64, is_other: bool) {
+    pub(super) fn reply(&mut self, host: usize, agent: u64, from: IpAddr) {
         let h = &mut self.hosts[host];
         let is_received = h.agent == agent
             && h.cannot_receive + h.off_segment == 0
@@ -147,8 +157,8 @@ impl World {
             && (!h.kernel.is_frozen || h.queue_room > 0)
             && (h.uplink_loss == 0 || !self.rng.chance(h.uplink_loss));
         if let Some(agent) = h.node.as_mut().filter(|_| is_received) {
-            let (address, mac) = if is_other { (OTHER_ADDRESS, OTHER_MAC) } else { (ADDRESS, MAC) };
-            agent.reachability.handle_reply(address.into(), mac);
+            let mac = if from == IpAddr::from(OTHER_ADDRESS) { OTHER_MAC } else { MAC };
+            agent.reachability.handle_reply(from, mac);
             self.notify_frame(host);
         }
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use onemac_core::node::Partition;
 use onemac_sim::check::Checks;
+use onemac_sim::check::liveness::cut_off_bound;
 use onemac_sim::clock::MS;
 use onemac_sim::config::{Config, Router, RunKind};
 use onemac_sim::fault::{Fault, Incarnation};
@@ -184,6 +185,24 @@ fn host_that_loses_only_ipv6_hands_over() {
     }
 }
 
+/// Everything still arrives, so only the IPv6 router probes can reveal this fault.
+#[test]
+fn host_whose_ipv6_replies_are_lost_hands_over_and_stays_in_the_view() {
+    for config in pairs(&[Router::Plain, Router::LimitsEachSource]) {
+        let mut world = converged_cluster(&config);
+        advance(&mut world, WARM_UP_MS);
+        let incarnation = node(&world, 0).incarnation();
+        world.inject_fault(Fault::Ipv6RepliesLost { host: 0, ms: FOREVER });
+        assert_owned_within(&mut world, cut_off_bound(&config) / MS, [0, 16]);
+        let grade = node(&world, 0).own_grade();
+        assert_eq!(
+            (grade.probes.v4, grade.probes.v6, grade.serves_some_clients),
+            (Some(true), Some(false), true)
+        );
+        assert_eq!(node(&world, 0).incarnation(), incarnation);
+    }
+}
+
 #[test]
 fn host_that_loses_its_default_route_hands_over() {
     for config in pairs(&ROUTERS) {
@@ -313,6 +332,7 @@ fn hold_down_ends_when_the_serving_host_has_a_fault() {
         Fault::RepliesLost { host, ms },
         Fault::NoDelivery { host, ms, peer_frames_too: false },
         Fault::NoIpv6Delivery { host, ms },
+        Fault::Ipv6RepliesLost { host, ms },
         Fault::Port { host, into: none, out: Impairment { loss: 700, ..none }, ms },
         Fault::Port { host, out: none, into: Impairment { loss: 970, ..none }, ms },
     ] {
