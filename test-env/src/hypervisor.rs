@@ -94,7 +94,7 @@ impl Hypervisor {
     }
 
     /// Stops the host's agent, whatever it is doing, and its link. Returns whether the agent was idle. If not, a report that it was
-    /// just sending may arrive after the pause and cost a peer its lease, as docs/internals/safety.md explains.
+    /// just sending may arrive after the pause and cost a peer its lease, as docs/internals/serving.md explains.
     ///
     /// # Errors
     /// Returns an error if the host has no agent.

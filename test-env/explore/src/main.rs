@@ -71,7 +71,7 @@ enum Policy {
     Majority,
 }
 
-/// Returns a parser for the rule names used in docs/internals/protocol.md.
+/// Returns a parser for the rule names used in docs/internals.
 ///
 /// The `incarnations` rule cannot be disabled. Without it, a host's next report may be ordered before its previous one,
 /// and the search distinguishes states only by the order of reports (see [`onemac_explore::numbering`]).

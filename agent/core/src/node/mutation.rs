@@ -10,7 +10,7 @@ macro_rules! rules {
             $($(#[$what])+ $mutation,)+
         }
 
-        /// The rule names from docs/internals/protocol.md, each with the mutation that disables the rule.
+        /// The rule names from docs/internals, each with the mutation that disables the rule.
         #[cfg(feature = "mutations")]
         pub const RULES: &[(&str, Mutation)] = &[$(($name, Mutation::$mutation),)+];
     };

@@ -357,7 +357,7 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
-        // This case has few slices because docs/internals/ruleset.md uses it as an example.
+        // Few slices keep the expected listing short.
         (
             "v4-v6",
             DesiredState {
