@@ -32,7 +32,7 @@ is() { [ "$1" = "$2" ] || { echo "it is $1, not $2"; return 1; }; }
 state() { is "$(show ActiveState)" "$1"; }
 # shares H1 H2: how many slices h2 says that each has
 shares() {
-    is "$(in_ h2 "$ONEMAC_BIN" status --json --run-dir "$dir/h2" | tr -d ' \n' | grep -oE '"default":[0-9]+' | cut -d: -f2 | tr '\n' ' ')" "$* "
+    is "$(in_ h2 "$ONEMAC_BIN" status --json --run-dir "$dir/h2" | tr -d ' \n' | grep -oE '"slices":\{[^}]*' | grep -oE '"default":[0-9]+' | cut -d: -f2 | tr '\n' ' ')" "$* "
 }
 
 root=$dir/machine/root
