@@ -150,9 +150,16 @@ impl Node {
         let has_better_peer = self.better_peers(now).next().is_some();
         let since = self.connectivity.outranked_since.unwrap_or(now);
         self.connectivity.outranked_since = has_better_peer.then_some(since);
-        if !is_heartbeat {
-            return;
+        if is_heartbeat {
+            self.record_stability(now);
         }
+        // A host can rejoin between two heartbeats, and must not acquire slices that its hold-down then takes away.
+        let is_held_down = self.connectivity.damper.is_held_down(now);
+        self.set_grade(Grade { is_held_down, ..self.connectivity.grade });
+    }
+
+    /// Records whether this host has a fault at this heartbeat.
+    fn record_stability(&mut self, now: Time) {
         if !self.is_acked_within(now, self.timing.silence_timeout()) {
             self.connectivity.unsteady_at = now;
         }
@@ -163,8 +170,6 @@ impl Node {
         } else if self.serves() {
             self.connectivity.damper.record_service(now);
         }
-        let is_held_down = self.connectivity.damper.is_held_down(now);
-        self.set_grade(Grade { is_held_down, ..self.connectivity.grade });
     }
 
     pub(super) fn set_grade(&mut self, grade: Grade) {

@@ -173,6 +173,22 @@ fn standby_that_has_become_active_keeps_the_role() {
     }
 }
 
+/// The fourth pause holds the second host down too. If it rejoined before saying so, it would displace the first one for a moment.
+#[test]
+fn each_of_several_pauses_moves_the_role_at_most_once() {
+    for (mut world, _) in clusters(2, 0).filter(|(it, _)| it.config.services[0].mode != Mode::Shared).take(12)
+    {
+        for round in 1..=4 {
+            let standby = usize::from(owned(&world)[0] > 0);
+            world.inject_fault(pause(1 - standby, 810, usize::MAX));
+            let is_active = |world: &World| !node(world, standby).own_claims()["default"].is_empty();
+            assert_eq!(world.run(world.now + 2000 * MS, is_active), Ok(true));
+            let has_lost_role = world.run(world.now + 4000 * MS, |world| !is_active(world));
+            assert_eq!(has_lost_role, Ok(false), "pause {round} with seed {}", world.config.seed);
+        }
+    }
+}
+
 /// No rule can exclude a long run of losses, so one run in a hundred may break connections.
 #[test]
 #[ignore = "slow; test-env/test --all runs it"]
