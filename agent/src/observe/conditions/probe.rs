@@ -120,9 +120,9 @@ impl ProbeFault {
                     "{host} cannot serve some or all clients: either its replies have no route or are lost on the way, or \
                      VIP traffic reaches {host}, but is dropped there before the firewall's input chain"
                 ),
-                "if another warning names a lost route or address on that host, restore it; otherwise check its routes, \
-                 reverse path filtering (rp_filter or `fib` rules) and other prerouting rules, and its cable and switch \
-                 port for packet loss; other hosts are serving its clients in the meantime",
+                "if another warning names a lost route or address on that host, restore it; otherwise check its cable \
+                 and switch port for packet loss, and then its routes, reverse path filtering (rp_filter or `fib` rules) and \
+                 other prerouting rules; other hosts are serving its clients in the meantime",
             ),
             Self::ProbesFiltered { host, port } => Text::new(
                 format!(
