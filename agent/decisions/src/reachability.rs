@@ -47,6 +47,8 @@ pub(crate) struct Peers {
     pub miss_probes: bool,
     /// Whether it hears all of them, and they have been acknowledging it in time for a while.
     pub are_steady: bool,
+    /// Whether it is out of the view, and their acknowledgements are still missing.
+    pub is_cut_off: bool,
 }
 
 /// The probes of one host and their results.
@@ -85,7 +87,7 @@ impl Reachability {
 
     /// Handles a reply that was addressed to this host.
     pub fn handle_reply(&mut self, address: IpAddr, mac: [u8; 6]) {
-        if self.probers.get_mut(version_of(&address)).handle_reply(address, mac) {
+        if self.probers.get_mut(version_of(&address)).handle_reply(address, mac, self.peers) {
             self.contact = Some(true);
         }
     }
@@ -140,8 +142,16 @@ impl Reachability {
     }
 
     /// Returns whether the probes of each IP version are answered.
+    ///
+    /// Both versions use the same link. If one fails and the other loses half of its probes, the remaining replies do not show that the
+    /// fault is limited to one version.
     pub(crate) fn results(&self) -> Answered {
-        PerVersion { v4: self.probers.v4.result(), v6: self.probers.v6.result() }
+        let has_fault = self.probers().any(|prober| prober.result() == Some(false));
+        let result = |prober: &Prober| match prober.result() {
+            Some(true) if has_fault && prober.is_doubtful() => None,
+            result => result,
+        };
+        PerVersion { v4: result(&self.probers.v4), v6: result(&self.probers.v6) }
     }
 
     /// Returns whether the latest probe was answered in an IP version whose probes still count as failing.

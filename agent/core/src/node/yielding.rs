@@ -64,18 +64,21 @@ impl Node {
         if host == self.me { self.connectivity.grade } else { self.details_of(host).grade }
     }
 
+    /// Returns whether a majority, or every peer that may be running, acknowledges this host in time.
+    pub fn is_acknowledged(&self, now: Time) -> bool {
+        self.is_acked_within(now, self.ack_timeout())
+    }
+
     /// Returns the number of live peers that do not acknowledge this host in time. There are none if a majority does.
     pub fn unresponsive_peers(&self, now: Time) -> usize {
-        let (limit, is_acked) = (self.ack_timeout(), self.is_acked_within(now, self.ack_timeout()));
+        let (limit, is_acked) = (self.ack_timeout(), self.is_acknowledged(now));
         let is_late = move |p: &&Peer| !is_acked && !p.has_acked_within(now, limit);
         self.membership.live_peers().filter(is_late).count()
     }
 
     /// Returns whether nothing suggests a fault between this host and any other in the config.
     pub fn reaches_all_peers(&self, now: Time) -> bool {
-        self.is_steady(now)
-            && self.is_acked_within(now, self.ack_timeout())
-            && !self.has_silent_peer(now, self.ack_timeout())
+        self.is_steady(now) && self.is_acknowledged(now) && !self.has_silent_peer(now, self.ack_timeout())
     }
 
     /// Returns whether the peers have been acknowledging this host in time for a while. That is at least a lease, because client

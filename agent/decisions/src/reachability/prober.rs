@@ -108,11 +108,11 @@ impl Prober {
     }
 
     /// Returns whether a reply comes from a target.
-    pub fn handle_reply(&mut self, address: IpAddr, mac: [u8; 6]) -> bool {
+    pub fn handle_reply(&mut self, address: IpAddr, mac: [u8; 6], peers: Peers) -> bool {
         let Some(index) = self.target(address) else { return false };
         self.targets[index].mac = Some(mac);
         if self.outstanding.take_if(|probe| probe.target == address).is_some() {
-            self.record(index, true);
+            self.record(index, true, peers);
         }
         true
     }
@@ -124,7 +124,7 @@ impl Prober {
         if let Some(lost) = self.outstanding.take_if(|probe| now >= probe.sent + timeout)
             && let Some(index) = self.target(lost.target)
         {
-            self.record(index, false);
+            self.record(index, false, peers);
         }
         if needs_check && !self.history.is_failing {
             self.hurried = CONFIRMATIONS;
@@ -156,6 +156,10 @@ impl Prober {
             true => (!self.is_excused).then_some(false),
             false => (self.has_answered && !self.is_outdated).then_some(true),
         }
+    }
+
+    pub fn is_doubtful(&self) -> bool {
+        self.history.is_doubtful()
     }
 
     pub fn is_improving(&self) -> bool {
@@ -194,11 +198,11 @@ impl Prober {
         Probe { target: target.address, mac: target.mac.filter(|_| target.is_responsive()) }
     }
 
-    fn record(&mut self, index: usize, is_answered: bool) {
+    fn record(&mut self, index: usize, is_answered: bool, peers: Peers) {
         self.targets[index].record(is_answered);
         let (was_silent, was_failing) = (self.history.is_silent(), self.history.is_failing);
         if index == 0 {
-            self.history.record(is_answered);
+            self.history.record(is_answered, peers.is_cut_off);
             self.is_outdated &= !is_answered;
             (self.has_answered, self.has_retried) =
                 (self.has_answered || is_answered, self.has_retried && !is_answered);

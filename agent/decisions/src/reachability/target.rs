@@ -17,16 +17,23 @@ pub(super) struct History {
 }
 
 impl History {
-    pub fn record(&mut self, is_answered: bool) {
+    /// Records the result of a probe. `is_cut_off` means that other evidence contradicts a reply, so that only a whole window of them
+    /// ends a failure.
+    pub fn record(&mut self, is_answered: bool, is_cut_off: bool) {
         self.losses = self.losses << 1 | u32::from(!is_answered);
         let lost = self.lost_of_last(WINDOW);
-        self.is_failing =
-            if self.is_failing { lost > 0 && !self.was_interruption() } else { lost >= WINDOW - 1 };
+        let has_recovered = lost == 0 || self.was_interruption() && !is_cut_off;
+        self.is_failing = if self.is_failing { !has_recovered } else { lost >= WINDOW - 1 };
     }
 
     /// Returns whether two replies have followed a single burst of lost probes. Asking for more could exhaust the router's rate limit.
     fn was_interruption(&self) -> bool {
         matches!(self.losses & 0x3ff, 0b01_1100 | 0b11_1100)
+    }
+
+    /// Returns whether at least half of the latest probes were lost.
+    pub fn is_doubtful(&self) -> bool {
+        self.lost_of_last(WINDOW) >= WINDOW / 2
     }
 
     pub fn lost_of_last(&self, probes: u32) -> u32 {
@@ -63,7 +70,7 @@ impl Target {
     }
 
     pub fn record(&mut self, is_answered: bool) {
-        self.history.record(is_answered);
+        self.history.record(is_answered, false);
         let losses = self.history.losses;
         // A few long runs of losses are reboots rather than a lossy link.
         let runs = (losses & !(losses << 1)).count_ones();

@@ -6,8 +6,10 @@ const ROUTER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 const OTHER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
 const MAC: [u8; 6] = [2; 6];
 
-const HEALTHY: Peers = Peers { unresponsive: 0, miss_frames: false, miss_probes: false, are_steady: true };
-const SILENT: Peers = Peers { unresponsive: 1, miss_frames: false, miss_probes: false, are_steady: false };
+const HEALTHY: Peers =
+    Peers { unresponsive: 0, miss_frames: false, miss_probes: false, are_steady: true, is_cut_off: false };
+const SILENT: Peers = Peers { unresponsive: 1, are_steady: false, ..HEALTHY };
+const CUT_OFF: Peers = Peers { are_steady: false, is_cut_off: true, ..HEALTHY };
 
 /// A host with the default timing, and the probes that it has sent.
 struct Host {
@@ -121,6 +123,37 @@ fn scattered_replies_do_not_end_a_failure() {
         count % 4 > 0
     };
     assert!((0..600).all(|_| host.run(100, HEALTHY, &mut loses_a_quarter) == Some(false)));
+}
+
+#[test]
+fn two_replies_end_an_interruption_unless_the_host_is_still_cut_off() {
+    for (peers, replies, recovers) in [(HEALTHY, 2, true), (CUT_OFF, 3, false), (CUT_OFF, 4, true)] {
+        let (mut host, mut count) = (Host::settled(), 0);
+        assert_eq!(host.run(150, SILENT, |_, _| false), Some(false));
+        let mut answers_the_first = |_, _| {
+            count += 1;
+            count <= replies
+        };
+        let has_recovered = (0..500).any(|_| host.run(10, peers, &mut answers_the_first) == Some(true));
+        assert_eq!(has_recovered, recovers, "{peers:?} {replies}");
+    }
+}
+
+#[test]
+fn one_reply_does_not_outweigh_the_failure_of_the_other_ip_version() {
+    for (ipv4_losses, ipv6_replies, expected) in
+        [(1, false, Some(true)), (2, false, None), (2, true, Some(true))]
+    {
+        let (mut host, mut count) = (Host::new(&[]), 0);
+        host.reachability
+            .set_routers(&[ROUTER, "2001:db8::1".parse().unwrap()], PerVersion { v4: true, v6: true });
+        host.run(5500, HEALTHY, |_, _| true);
+        host.run(200, SILENT, |_, target| {
+            count += u32::from(target.is_ipv4());
+            if target.is_ipv4() { count > ipv4_losses } else { ipv6_replies }
+        });
+        assert_eq!(host.reachability.results(), PerVersion { v4: expected, v6: Some(ipv6_replies) });
+    }
 }
 
 #[test]

@@ -17,7 +17,7 @@ use onemac_sim::network::Impairment;
 use onemac_sim::scenarios::{
     advance, at, bits, config, converged_cluster, crashed_cluster, cut, node, owned, two_sides, violations,
 };
-use onemac_sim::world::{Severity, Violation, World};
+use onemac_sim::world::{Violation, World};
 
 const BOTH: [Partition; 2] = [Partition::Serve, Partition::Majority];
 
@@ -455,12 +455,7 @@ fn impaired_port_affects_only_its_own_host() {
     let mut broken = Vec::new();
     for (what, into, out) in damages {
         let plan = [at(4000, Fault::Port { host: 1, into, out, ms: 12_000 })];
-        let mut found = violations(50, None, &plan, &Config { fault_phase_ms: 18_000, ..config.clone() });
-        // A known outage: the host does not notice the fault in time if two of its four router probes get through. At 3 % each,
-        // that happens in one run of 200.
-        if into.loss == 970 && matches!(&found[..], [only] if only.severity == Severity::Disruption) {
-            found.clear();
-        }
+        let found = violations(50, None, &plan, &Config { fault_phase_ms: 18_000, ..config.clone() });
         broken.extend(found.first().map(|first| format!("{what}: {} of 50: {first:?}", found.len())));
     }
     assert!(broken.is_empty(), "{}", broken.join("\n"));

@@ -2,10 +2,9 @@
 
 use onemac_core::node::Partition;
 use onemac_sim::config::Config;
-use onemac_sim::fault::{Fault, plan};
+use onemac_sim::fault::plan;
 use onemac_sim::run::run;
 use onemac_sim::summary::{Runs, Series, run_all};
-use onemac_sim::world::{Severity, Violation};
 
 fn series(seeds: u64) -> Series {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -24,20 +23,8 @@ fn series(seeds: u64) -> Series {
 #[test]
 #[ignore = "slow; test-env/test --all runs it"]
 fn invariants_hold_in_two_thousand_runs() {
-    let series = Series { max_violations: 20, ..series(2000) };
-    let summary = run_all(&series, |_| {});
-    // A known outage: a host that receives 3 % of its frames can be misled by a router probe that gets through.
-    let is_known = |(seed, violation): &(u64, Violation)| {
-        let receives_few_frames =
-            |fault: &Fault| matches!(fault, Fault::Port { into, .. } if into.loss == 970);
-        violation.severity == Severity::Disruption
-            && plan(&series.config(*seed)).iter().any(|it| receives_few_frames(&it.fault))
-    };
-    assert!(
-        summary.violations.len() <= 1 && summary.violations.iter().all(is_known),
-        "{:?}",
-        summary.violations
-    );
+    let summary = run_all(&Series { max_violations: 20, ..series(2000) }, |_| {});
+    assert_eq!(summary.violations, []);
     assert_eq!(summary.runs, 2000);
     // Verify the fault coverage: there must be many faults of every kind, and partitions with an owner on each side.
     let counts = summary.counts;

@@ -9,8 +9,9 @@ use onemac_sim::clock::MS;
 use onemac_sim::config::{Config, Router, RunKind};
 use onemac_sim::fault::{Fault, Incarnation};
 use onemac_sim::network::Impairment;
+use onemac_sim::run::run_to_end;
 use onemac_sim::scenarios::{advance, at, bits, config, converged_cluster, cut, node, owned, violations};
-use onemac_sim::world::World;
+use onemac_sim::world::{Severity, World};
 
 const FOREVER: u64 = 3_600_000;
 /// Time after which both hosts have a history of answered probes.
@@ -101,6 +102,33 @@ fn host_that_receives_few_frames_stays_out_of_service() {
         assert_owned_within(&mut world, 6000, [0, 16]);
         let is_disturbed = world.run(world.now + 40_000 * MS, |world| owned(world) != [0, 16]);
         assert_eq!(is_disturbed, Ok(false), "seed {seed}");
+    }
+}
+
+/// Measures a known outage. It depends on how many probes the host has left in that second, so the fault begins at every phase.
+#[test]
+#[ignore = "slow; test-env/test --all runs it"]
+fn host_that_receives_few_frames_rarely_stops_its_peer() {
+    const RUNS: u64 = 1000;
+    // The host is late if one of three probes gets through in every IP version, or two of four in any.
+    let (one_of_three, two_of_four) = (3.0 * 0.03_f64, 6.0 * 0.03 * 0.03);
+    let out = Impairment::default();
+    let fault = Fault::Port { host: 1, into: Impairment { loss: 970, ..out }, out, ms: 4000 };
+    for versions in [1, 2] {
+        let pair = Config {
+            is_dual_stack: versions == 2,
+            kind: RunKind::SingleHost(1),
+            ..config(2, Partition::Serve)
+        };
+        let violation = |seed| {
+            run_to_end(&Config { seed, ..pair.clone() }, &[at(3000 + seed * 37 % 1000, fault.clone())], false)
+                .violation
+        };
+        let found: Vec<_> = (0..RUNS).filter_map(violation).collect();
+        println!("{versions} IP versions: {} of {RUNS} runs", found.len());
+        assert!(found.iter().all(|it| it.severity >= Severity::Disruption), "{found:?}");
+        let chance = one_of_three.powi(versions) + two_of_four * f64::from(versions);
+        assert!(found.len() as f64 <= chance * RUNS as f64, "{found:?}");
     }
 }
 

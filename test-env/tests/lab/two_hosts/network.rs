@@ -57,6 +57,19 @@ fn host_that_stops_receiving_right_after_startup_yields() -> Result<()> {
     wait_served_by(&lab, &[1, 2], &clients(&lab))
 }
 
+/// Half of h1's IPv4 probes get through, which must not convince it that only IPv6 has failed and that h2 is down.
+#[test]
+#[ignore = "needs root"]
+fn host_that_receives_only_scattered_replies_yields() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2))?;
+    ensure_h2_takes_over(&lab, || {
+        drop_at_switch(&lab, "oifname h1 iifname router arp operation reply numgen inc mod 2 0")?;
+        drop_at_switch(&lab, "oifname h1 ether type != arp")
+    })?;
+    repair_switch(&lab)?;
+    wait_served_by(&lab, &[1, 2], &clients(&lab))
+}
+
 /// h1's probes are answered, so it takes h2 for dead. Clients may go unserved until the repair, but there must never be two owners.
 #[test]
 #[ignore = "needs root"]
