@@ -45,7 +45,10 @@ impl History {
         // An outage of the target loses a whole window of probes in a row.
         let in_outage = (0..WINDOW).fold(u32::MAX, |all, age| all & self.losses >> age);
         let outages = (0..WINDOW).fold(0, |any, age| any | in_outage << age);
-        self.losses & !outages != 0
+        // Losses at either end of the history may be the beginning or the end of one.
+        let inner = u32::MAX.unbounded_shl(self.losses.trailing_ones())
+            & u32::MAX.unbounded_shr(self.losses.leading_ones());
+        self.losses & inner & !outages != 0
     }
 
     /// Returns whether the probes have gone entirely unanswered for a while.

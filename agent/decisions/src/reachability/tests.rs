@@ -80,9 +80,10 @@ fn failure_of_a_peer_costs_two_probes() {
 #[test]
 fn scattered_losses_are_partial_loss_but_an_outage_is_not() {
     let mut host = Host::settled();
-    host.run(6000, HEALTHY, |_, _| false);
-    host.run(6000, HEALTHY, |_, _| true);
-    assert!(!host.reachability.has_partial_loss());
+    for ms in (0..45_000).step_by(100) {
+        host.run(100, HEALTHY, |_, _| ms >= 6000);
+        assert!(!host.reachability.has_partial_loss(), "after {ms} ms");
+    }
     let mut count = 0;
     host.run(3000, HEALTHY, |_, _| {
         count += 1;
