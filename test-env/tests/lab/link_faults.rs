@@ -30,18 +30,18 @@ fn wait_all_owned_by(lab: &Lab, hosts: &[usize]) -> Result<()> {
     Ok(())
 }
 
-/// Drops the frames that match an nft expression in a four-host cluster. The hosts in `spared` must take over all clients and keep
-/// their incarnations.
-fn spared_hosts_take_over(frames: &str, spared: &[usize]) -> Result<()> {
+/// Drops the frames that match any of the nft expressions in a four-host cluster. The hosts in `spared` must take over all clients and
+/// keep their incarnations.
+fn spared_hosts_take_over(frames: &[&str], spared: &[usize]) -> Result<()> {
     let lab = Lab::start(&Plan::hosts(4))?;
     sleep(PROBING);
     let watch = Prober::new(lab.clients(), 30, 30).watch(EVERY)?;
     let incarnations = || spared.iter().map(|host| lab.host(*host).incarnation()).collect::<Result<Vec<_>>>();
     let before = incarnations()?;
-    drop_at_switch(&lab, frames)?;
+    frames.iter().try_for_each(|frames| drop_at_switch(&lab, frames))?;
     wait_all_owned_by(&lab, spared)?;
-    // Wait several leases, which is long enough for a host that wrongly considers itself healthy to rejoin.
-    sleep(Duration::from_secs(8));
+    // A host that wrongly considers itself healthy would settle for one lease, listen for a little more than two, and rejoin.
+    sleep(LAB_LEASE * 4);
     wait_all_owned_by(&lab, spared)?;
     Prober::new(lab.clients(), 100, 100).udp()?.ensure_answered_once("while the wire is bad")?;
     ensure_on_time!(
@@ -58,7 +58,13 @@ fn spared_hosts_take_over(frames: &str, spared: &[usize]) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn host_with_heavy_inbound_loss_is_held_down() -> Result<()> {
-    retry_on_disturbance(|| spared_hosts_take_over("oifname h2 numgen random mod 100 >= 3", &[1, 3, 4]))
+    // Two lucky replies among four router probes cause a known outage, whose frequency the simulator measures. Rule that out.
+    let frames = [
+        "oifname h2 iifname router arp operation reply numgen inc mod 4 != 3",
+        "oifname h2 iifname router icmpv6 type nd-neighbor-advert numgen inc mod 4 != 3",
+        "oifname h2 numgen random mod 100 >= 3",
+    ];
+    retry_on_disturbance(|| spared_hosts_take_over(&frames, &[1, 3, 4]))
 }
 
 /// No frames pass from the router's half of the network to the other half, whose hosts can receive only from each other.
@@ -66,7 +72,7 @@ fn host_with_heavy_inbound_loss_is_held_down() -> Result<()> {
 #[ignore = "needs root"]
 fn unreachable_partition_yields_even_with_first_host() -> Result<()> {
     let frames = "iifname { router, lan, h3, h4 } oifname { h1, h2 }";
-    retry_on_disturbance(|| spared_hosts_take_over(frames, &[3, 4]))
+    retry_on_disturbance(|| spared_hosts_take_over(&[frames], &[3, 4]))
 }
 
 /// Injects a fault on h2 in a four-host cluster. h2 may either keep serving or be held down. The other hosts must keep
