@@ -14,6 +14,15 @@ const LAB: &str = env!("CARGO_BIN_EXE_onemac-lab");
 const CARGO_WRAPPERS: [&str; 2] = ["sim", "explore-all"];
 
 #[test]
+fn empty_test_filter_is_rejected() {
+    // If the filter were accepted, the invalid number of jobs would stop the script before it runs these tests again.
+    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/test"));
+    let output = script.arg("").env("TEST_JOBS", "0").output().unwrap();
+    assert_eq!(output.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("empty filter"), "{output:?}");
+}
+
+#[test]
 #[ignore = "needs python3"]
 fn scripts_document_their_options() {
     let mut wrappers = 0;
