@@ -62,7 +62,7 @@ fn host_address_is_unaffected_by_agent_lifecycle() -> Result<()> {
     let mut pings = Vec::new();
     for address in addresses {
         pings.push(Pinger::start(lab.clients(), address, lab.dir())?);
-        pings.push(Pinger::start(lab.neighbour(), address, lab.dir())?);
+        pings.push(Pinger::start(lab.router(), address, lab.dir())?);
         // Also ping outwards from the host.
         let router: IpAddr = if address.is_ipv4() { addr::ROUTER4.into() } else { addr::ROUTER6.into() };
         pings.push(Pinger::start(host.netns(), router, lab.dir())?);
@@ -72,9 +72,11 @@ fn host_address_is_unaffected_by_agent_lifecycle() -> Result<()> {
             line.exchange(when)?;
         }
         // New connections must work too. Flushing the cache forces the neighbour to resolve the host's MAC address
-        // again.
+        // again. It pings only afterwards, because a flush can drop a packet that is being sent.
         lab.neighbour().ip("neigh flush all")?;
         for (client, address) in [(client_v4(2)[1], addresses[0]), (client_v6(2)[1], addresses[1])] {
+            let ping = ["-n", "-c", "1", "-W", &PATIENCE.as_secs().to_string(), &address.to_string()];
+            lab.neighbour().run("ping", &ping).context(when.to_owned())?;
             HostConnection::open(&lab, client, host, address)
                 .and_then(|mut line| line.exchange(when))
                 .context(when.to_owned())?;
