@@ -7,7 +7,7 @@ use std::{
 
 use nix::{
     libc,
-    sched::{CpuSet, sched_setaffinity},
+    sched::{CpuSet, sched_getcpu, sched_setaffinity},
     unistd::Pid,
 };
 use onemac_rules::DesiredState;
@@ -36,7 +36,7 @@ impl Link {
     pub fn new(wanted: &DesiredState) -> Self {
         // Pin to one CPU, so that frames are received in the order in which they are sent.
         let mut one = CpuSet::new();
-        one.set(0).unwrap();
+        one.set(sched_getcpu().unwrap()).unwrap();
         sched_setaffinity(Pid::from_raw(0), &one).unwrap();
         for device in [INTERFACE, "far"] {
             // The kernel's own IPv6 chatter would be counted.

@@ -157,9 +157,9 @@ pub fn direct(kind: u16, packet: &[u8]) -> Vec<u8> {
 /// Flushes conntrack and the packet fingerprints.
 pub fn flush_state() {
     run("conntrack", &["-F"]);
-    for set in ["came_early", "came_flooded", "came_relayed"] {
-        run("nft", &["flush", "set", "netdev", "onemac", set]);
-    }
+    let flushes =
+        ["came_early", "came_flooded", "came_relayed"].map(|set| format!("flush set netdev onemac {set}"));
+    run("nft", &[&flushes.join("; ")]);
 }
 
 /// Adds the known connections to conntrack.
